@@ -49,17 +49,25 @@ def taken(job: J, due_ms: int, max_tries: int | None, claim: int) -> J:
 
 def extended(job: J, due_ms: int, *, at_least: bool) -> J:
     """Return a job that is hidden until `due_ms`, or with `at_least` not for less than before."""
-    return job._replace(line=job.line if job.line in _FINAL else TAKEN, due_ms=max(due_ms, job.due_ms * at_least))
+    line = job.line if job.line in _FINAL else TAKEN
+    earliest_ms = job.due_ms if at_least else 0
+    return job._replace(line=line, due_ms=max(due_ms, earliest_ms))
 
 
 def released(owner: Collection, job: J, delay_ms: int, claim: int, *, is_unused: bool) -> J:
     """Return a job that waits for its next attempt, if it has one. An unused attempt does not count."""
-    if job.line == GONE_LINE or (job.line == LAST and not is_unused):
+    has_no_attempt_left = job.line == LAST and not is_unused
+    if job.line == GONE_LINE or has_no_attempt_left:
         line = job.line
         due_ms = 0
+    elif delay_ms:
+        line = DELAYED
+        due_ms = owner.now_ms + delay_ms
     else:
-        line, due_ms = (DELAYED, owner.now_ms + delay_ms) if delay_ms else (READY, ready_now(owner))
-    return job._replace(line=line, due_ms=due_ms, tries=max(0, job.tries - is_unused), claim=claim)
+        line = READY
+        due_ms = ready_now(owner)
+    tries = job.tries - 1 if is_unused else job.tries
+    return job._replace(line=line, due_ms=due_ms, tries=max(0, tries), claim=claim)
 
 
 def revived(owner: Collection, job: J, claim: int) -> J:

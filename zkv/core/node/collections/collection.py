@@ -54,7 +54,7 @@ def leading_page(suffixes: Iterable[bytes]) -> list[bytes]:
     size = 0
     for suffix in suffixes:
         found.append(suffix)
-        size = size + len(suffix)
+        size += len(suffix)
         if size >= PAGE_BYTES:
             break
     return found
@@ -116,7 +116,8 @@ class Collection:
     def read_inline(self, header: Any) -> None:
         """Take the members from the stored value of the header, whose cursor is `INLINE`."""
         self.is_inline = self.was_inline = True
-        self.cursor, self._staged = 0, inline.members_of(header)
+        self._staged = inline.members_of(header)
+        self.cursor = 0
         self._unordered = [*self._staged]
 
     def inline_members(self) -> dict[bytes, Any]:
@@ -180,7 +181,9 @@ class Collection:
     @property
     def work_bytes(self) -> int:
         """An estimate of the current call's work besides `copied_bytes`, as the bytes that could be copied instead."""
-        return self._work_bytes if self._order is None else self._work_bytes + ITEM_WORK_BYTES * self._order.visited
+        if self._order is None:
+            return self._work_bytes
+        return self._work_bytes + ITEM_WORK_BYTES * self._order.visited
 
     def undo_call(self) -> None:
         """Take back what the current call has staged."""
@@ -218,8 +221,11 @@ class Collection:
 
     def get(self, suffix: bytes) -> Any:
         """Return the value of a member, or None. Raises `CallFailed` while the value is being read from disk."""
+        if suffix in self._staged:
+            return self.values([suffix])[0]
         entry = self._store.entry(self.shard, self.prefix + suffix)
-        if suffix in self._staged or (value := value_of(entry)) is SPILLED:
+        value = value_of(entry)
+        if value is SPILLED:
             return self.values([suffix])[0]
         self.copied_bytes += size_of_stored(entry)
         self._work_bytes += ITEM_WORK_BYTES
@@ -233,7 +239,7 @@ class Collection:
             staged = suffix in self._staged
             entry = (0, self._staged[suffix], 0) if staged else self._store.entry(self.shard, self.prefix + suffix)
             entries.append(entry)
-            size = size + size_of_stored(entry) + spilled_length(entry)
+            size += size_of_stored(entry) + spilled_length(entry)
             if size >= PAGE_BYTES:
                 break
         self.copied_bytes += size
@@ -263,9 +269,12 @@ class Collection:
     def check_size(self, name: bytes, value: Any) -> None:
         """Raise `CallFailed` if a client's field or member is too long, or its value exceeds the cluster's limit."""
         limit_bytes = self.state.settings.value_limit_bytes
-        if len(name) > NAME_BYTES or (
-            exceeds(value, limit_bytes) and (not is_messages(self.name) or exceeds(value, limit_bytes + ENVELOPE_BYTES))
-        ):
+        if len(name) > NAME_BYTES:
+            raise CallFailed(wire.TOO_LARGE)
+        if not exceeds(value, limit_bytes):
+            return
+        # A published message may exceed the limit by its envelope.
+        if not is_messages(self.name) or exceeds(value, limit_bytes + ENVELOPE_BYTES):
             raise CallFailed(wire.TOO_LARGE)
 
     def fitting_cause(self, cause: bytes, start: bytes, copies: int = 1) -> bytes:
@@ -279,7 +288,9 @@ class Collection:
         for length in (CAUSE_BYTES, SHORT_CAUSE_BYTES):
             growth = copies * (MEMBER_OVERHEAD_BYTES + min(len(cause), length))
             is_within_budget = count == 1 or count * (MEMBER_OVERHEAD_BYTES + length) <= budget / 2
-            if is_within_budget and (take is None or take(self.shard, self.name, growth, self._optional_bytes)):
+            if not is_within_budget:
+                continue
+            if take is None or take(self.shard, self.name, growth, self._optional_bytes):
                 self._optional_bytes += growth
                 return cause[:length]
         return b""
@@ -318,13 +329,19 @@ class Collection:
         found: list[bytes] = []
         size = 0
         limit = min(limit, MAX_ITEMS)
-        while size < PAGE_BYTES and (wanted := min(_RUN_ITEMS, limit - len(found))):
+        while size < PAGE_BYTES:
+            wanted = min(_RUN_ITEMS, limit - len(found))
+            if not wanted:
+                break
             run = self.select(low, high, wanted, reverse=reverse)
             found += run
             size += sum(map(len, run))
             if len(run) < wanted:
                 break
-            low, high = (low, run[-1]) if reverse else (run[-1] + FIRST, high)
+            if reverse:
+                high = run[-1]
+            else:
+                low = run[-1] + FIRST
         self._work_bytes += size
         return found if size < PAGE_BYTES else leading_page(found)
 

@@ -9,6 +9,7 @@ The first argument of each verb is the name of the group. It returns None if the
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from itertools import islice
 from typing import Any, Final
 
@@ -29,7 +30,8 @@ _MAX_TRIES: Final = 2**63 - 1
 def _delivered(group: ConsumerGroup, consumer: bytes, run: Run | None = None, *, counts: bool = True) -> Run:
     """Return a run that a consumer gets now. By default, it is one without entries that had no attempt."""
     run = run or Run(ZERO_ID, ZERO_ID, 0, TAKEN, 0, 0, 0, NO_CAUSE, 0, consumer)
-    tries = min(run.tries + counts, _MAX_TRIES)
+    tries = run.tries + 1 if counts else run.tries
+    tries = min(tries, _MAX_TRIES)
     claim = group.new_claim()
     now_ms = group.stream.now_ms
     return run._replace(line=TAKEN, due_ms=NEVER_MS, tries=tries, claim=claim, delivered_ms=now_ms, consumer=consumer)
@@ -47,7 +49,9 @@ def _see(group: ConsumerGroup, consumer: bytes, *, is_active: bool = False) -> N
 def _idle_ms(group: ConsumerGroup, run: Run) -> int:
     """Return the idle time of a run. A Python worker's entry is not idle before its claim or its delay has ended."""
     now_ms = group.stream.now_ms
-    return 0 if run.line != READY and now_ms < run.due_ms < NEVER_MS else max(0, now_ms - run.delivered_ms)
+    if run.line != READY and now_ms < run.due_ms < NEVER_MS:
+        return 0
+    return max(0, now_ms - run.delivered_ms)
 
 
 def _entries(group: ConsumerGroup, low: bytes, consumer: bytes | None) -> Iterator[tuple[bytes, Run]]:
@@ -74,9 +78,12 @@ def page(group: ConsumerGroup, low: bytes) -> ConsumerPage:
         pending, seen_ms, active_ms = Consumer.unpacked(stream.get(suffix))
         inactive_ms = max(0, stream.now_ms - active_ms) if active_ms else -1
         rows.append((suffix[len(start) :], pending, max(0, stream.now_ms - seen_ms), inactive_ms))
-    first, last = next(group.runs(ZERO_ID), None), group.last_run()
+    first = next(group.runs(ZERO_ID), None)
+    last = group.last_run()
+    first_id = first.first if first else None
+    last_id = last.last if last else None
     stream.is_partial = len(suffixes) > BRIEF_ITEMS
-    return ConsumerPage(group.record.pending, first and first.first, last and last.last, rows, stream.is_partial)
+    return ConsumerPage(group.record.pending, first_id, last_id, rows, stream.is_partial)
 
 
 @verb
@@ -131,7 +138,8 @@ def delete(group: ConsumerGroup, consumer: bytes) -> tuple[int, bool]:
 @verb
 def read(group: ConsumerGroup, consumer: bytes, most: int, needs_no_ack: bool) -> tuple[list[bytes], list[Any], bool]:
     """Deliver a page of up to `most` new entries. Return their ids and values, and whether the page was too small."""
-    ids, values = deliver_new(group, most, None if needs_no_ack else lambda: _delivered(group, consumer))
+    pending_state = None if needs_no_ack else partial(_delivered, group, consumer)
+    ids, values = deliver_new(group, most, pending_state)
     if ids:  # as in Redis 7.0, a read that gets nothing writes nothing
         _see(group, consumer, is_active=True)
     group.stream.is_partial = 0 < len(ids) < most and group.lag > 0
@@ -142,12 +150,14 @@ def read(group: ConsumerGroup, consumer: bytes, most: int, needs_no_ack: bool) -
 def history(group: ConsumerGroup, consumer: bytes, after: bytes, most: int) -> tuple[list[bytes], list[Any], bool]:
     """Deliver a consumer's pending entries again. The result is as for `read`, with None for a removed value."""
     stream = group.stream
-    found = list(islice(_entries(group, after + FIRST, consumer), min(most, CLAIMS_AT_ONCE) + 1))
-    existing = [entry_id for entry_id, run in found[: min(most, CLAIMS_AT_ONCE)] if run.line != GONE]
+    limit = min(most, CLAIMS_AT_ONCE)
+    found = list(islice(_entries(group, after + FIRST, consumer), limit + 1))
+    existing = [entry_id for entry_id, run in found[:limit] if run.line != GONE]
     values = dict(zip(existing, values_of(stream, existing), strict=False))
-    ids = [entry_id for entry_id, _ in found[: min(most, CLAIMS_AT_ONCE)]]
-    if len(values) < len(existing):
-        del ids[ids.index(existing[len(values)]) :]
+    ids = [entry_id for entry_id, _ in found[:limit]]
+    if len(values) < len(existing):  # the page is full
+        first_omitted = existing[len(values)]
+        del ids[ids.index(first_omitted) :]
     for selection in _selections(group, list(values)):
         group.change(selection, lambda run: _delivered(group, consumer, run))
     _see(group, consumer)
@@ -177,19 +187,22 @@ def claim(
     stream = group.stream
     claimed: list[bytes] = []
     values: list[Any] = []
-    time_ms = stream.now_ms - (idle_ms or 0) if time_ms is None else time_ms
+    if time_ms is None:
+        time_ms = stream.now_ms - (idle_ms or 0)
     group.record = group.record._replace(position=max(group.record.position, position or ZERO_ID))
 
     def claim_run(run: Run) -> Run:
         run = _delivered(group, consumer, run, counts=not wants_ids)
         delivered_ms = time_ms if 0 <= time_ms <= stream.now_ms else stream.now_ms
-        return run._replace(delivered_ms=delivered_ms, tries=run.tries if tries is None else tries)
+        if tries is not None:
+            run = run._replace(tries=tries)
+        return run._replace(delivered_ms=delivered_ms)
 
     examined = 0
     size = stream.copied_bytes
     while examined < len(ids) and stream.copied_bytes - size < PAGE_BYTES:
         entry_id = ids[examined]
-        examined = examined + 1
+        examined += 1
         selection = next(group.selections({entry_id: None}), None)
         if selection is not None and selection.run.line == GONE:
             group.forget(selection.run)
@@ -203,7 +216,8 @@ def claim(
         else:
             continue
         claimed.append(entry_id)
-        values += [] if wants_ids else values_of(stream, [entry_id])
+        if not wants_ids:
+            values += values_of(stream, [entry_id])
         _see(group, consumer, is_active=True)
     stream.is_partial = examined < len(ids)
     return claimed, values, examined
@@ -221,12 +235,17 @@ def sweep(
     found = list(islice(_entries(group, low, None), min(attempts, BRIEF_ITEMS) + 1))
     examined = found[: min(attempts, BRIEF_ITEMS)]
     hits = [at for at, (_, run) in enumerate(examined) if run.line == GONE or _idle_ms(group, run) >= min_idle_ms]
-    if len(hits) >= (limit := min(most, CLAIMS_AT_ONCE)):
-        del examined[hits[limit - 1] + 1 if limit else 0 :]
+    limit = min(most, CLAIMS_AT_ONCE)
+    if limit == 0:
+        examined = []
+    elif len(hits) >= limit:  # end with the last hit that fits
+        del examined[hits[limit - 1] + 1 :]
     idle = [at for at in hits if at < len(examined) and examined[at][1].line != GONE]
     values = [] if wants_ids else values_of(group.stream, [examined[at][0] for at in idle])
     if not wants_ids and len(values) < len(idle):
-        del examined[idle[len(values)] :], idle[len(values) :]
+        first_omitted = idle[len(values)]  # the page is full
+        del examined[first_omitted:]
+        del idle[len(values) :]
     ids = [examined[at][0] for at in idle]
     gone = [run for _, run in examined if run.line == GONE]
     for selection in _selections(group, ids):
@@ -236,4 +255,7 @@ def sweep(
         group.forget(run)
     has_more = len(examined) < len(found)
     group.stream.is_partial = has_more and len(examined) < attempts and len(ids) + len(gone) < most
-    return ids, values, [run.first for run in gone], found[len(examined)][0] if has_more else ZERO_ID, len(examined)
+    next_id = ZERO_ID
+    if has_more:
+        next_id, _ = found[len(examined)]
+    return ids, values, [run.first for run in gone], next_id, len(examined)

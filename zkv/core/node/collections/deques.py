@@ -56,8 +56,11 @@ def _between(low: bytes, high: bytes) -> bytes:
     start, end = (int.from_bytes(position.ljust(width, b"\0")) for position in (low, high))
     if end - start == 1:
         return start.to_bytes(width) + _HALF
-    step = (end - start) // 2 if len(low) == len(high) else min((end - start) // 2, _STRIDE)
-    return (start + step if len(low) > len(high) else end - step).to_bytes(width)
+    step = (end - start) // 2
+    if len(low) != len(high):
+        step = min(step, _STRIDE)
+    middle = start + step if len(low) > len(high) else end - step
+    return middle.to_bytes(width)
 
 
 def _at(deque: Collection, index: int) -> bytes:
@@ -91,7 +94,10 @@ def _indices(deque: Collection, wanted: slice, rest: Rest | None) -> range:
     generation, low, high = rest
     first = deque.count(FIRST, low)
     low = max(low, FIRST)
-    return range(first, first + deque.count(low, high) if generation == _generation(deque) else 0)[:: wanted.step]
+    end = 0  # the rest of another generation is empty
+    if generation == _generation(deque):
+        end = first + deque.count(low, high)
+    return range(first, end)[:: wanted.step]
 
 
 def _rest(deque: Collection, indices: range) -> Rest | None:
@@ -122,10 +128,11 @@ def _delete(deque: Collection, positions: Sequence[bytes]) -> None:
 def page(deque: Collection, start: int | None, stop: int | None, step: int) -> tuple[list[Any], int | None]:
     """Return the first values of a slice, and the index at which the slice continues, or None."""
     indices = range(deque.length)[start:stop:step]
-    values = _read(deque, indices)[1]
+    _, values = _read(deque, indices)
     deque.is_unmet = not indices
     deque.is_partial = len(values) < len(indices)
-    return values, indices[len(values)] if deque.is_partial else None
+    next_index = indices[len(values)] if deque.is_partial else None
+    return values, next_index
 
 
 def scan(
@@ -133,7 +140,7 @@ def scan(
 ) -> tuple[list[Any], Rest | None]:
     """Return the next values of a slice, and its rest."""
     indices = _indices(deque, slice(start, stop, step), rest)
-    values = _read(deque, indices)[1]
+    _, values = _read(deque, indices)
     return values, _rest(deque, indices[len(values) :])
 
 
@@ -142,7 +149,7 @@ def index(
 ) -> tuple[int | None, Rest | None]:
     """Search the next page of a slice. Return the first index of `value` or None, and the rest."""
     indices = _indices(deque, slice(start, stop), rest)
-    values = _read(deque, indices)[1]
+    _, values = _read(deque, indices)
     if value in values:
         return indices[values.index(value)], None
     deque.is_unmet = True
@@ -175,13 +182,19 @@ def push(deque: Collection, values: Sequence[Any], left: bool, maxlen: int | Non
         cursor = _cursor(_at(deque, deque.length - 1)) + 1
     else:
         cursor = deque.cursor
-    if maxlen is not None and (excess := deque.length + len(values) - maxlen) > 0:
-        _discard(deque, min(excess, len(values) + MAX_ITEMS), at_right=left)
-        values = values if deque.length else values[max(0, len(values) - maxlen) :]
+    if maxlen is not None:
+        excess = deque.length + len(values) - maxlen
+        if excess > 0:
+            _discard(deque, min(excess, len(values) + MAX_ITEMS), at_right=left)
+            if not deque.length:  # the first of the new values may be beyond `maxlen` too
+                values = values[max(0, len(values) - maxlen) :]
+    direction = -1 if left else 1
     for offset, value in enumerate(values):
-        deque.put(_position(cursor - offset if left else cursor + offset), value)
-    if left or not deque.length:
-        deque.cursor = cursor + 1 - len(values) if left else cursor
+        deque.put(_position(cursor + direction * offset), value)
+    if left:
+        deque.cursor = cursor + 1 - len(values)
+    elif not deque.length:
+        deque.cursor = cursor
     deque.length += len(values)
     return deque.length
 
@@ -212,20 +225,28 @@ def replace(deque: Collection, index: int, value: Any) -> bool:
 
 def pop(deque: Collection, left: bool) -> Any:
     """Remove and return the item at one end, or return None."""
-    ends = deque.select(FIRST, END, 1 + left, reverse=not left)
+    wanted = 2 if left else 1  # at the left, the next item gives the new cursor
+    ends = deque.select(FIRST, END, wanted, reverse=not left)
     if not ends:
         deque.is_unmet = True
         return None
     value = deque.get(ends[0])
     _note_pop(deque, left, ends, [value])
     deque.delete_items(ends[:1])
-    deque.cursor = _cursor(ends[-1]) if left else deque.cursor
+    if left:
+        deque.cursor = _cursor(ends[-1])
     return value
+
+
+def _from_end(deque: Collection, left: bool) -> range:
+    """Return all indices, beginning at one end."""
+    indices = range(deque.length)
+    return indices if left else indices[::-1]
 
 
 def pop_many(deque: Collection, left: bool, most: int) -> list[Any]:
     """Remove and return a page of up to `most` items from one end, the outermost first."""
-    positions, values = _read(deque, range(deque.length)[:: 1 if left else -1][: min(most, BRIEF_ITEMS)])
+    positions, values = _read(deque, _from_end(deque, left)[: min(most, BRIEF_ITEMS)])
     _note_pop(deque, left, positions, values)
     _delete(deque, positions)
     return values
@@ -233,7 +254,7 @@ def pop_many(deque: Collection, left: bool, most: int) -> list[Any]:
 
 def pop_text(deque: Collection, left: bool) -> list[Any]:
     """Do what `pop_many` does for one item, but fail with WRONG_TYPE unless it is text or a number (SAFETY 52)."""
-    positions, values = _read(deque, range(deque.length)[:: 1 if left else -1][:1])
+    positions, values = _read(deque, _from_end(deque, left)[:1])
     if not all(map(is_text_or_number, values)):
         raise CallFailed(wire.WRONG_TYPE)
     _note_pop(deque, left, positions, values)
@@ -245,7 +266,8 @@ def remove(
     deque: Collection, value: Any, most: int | None, reverse: bool, rest: Rest | None
 ) -> tuple[int, Rest | None]:
     """Remove `value` up to `most` times from the next page. Return how often it was removed, and the rest."""
-    indices = _indices(deque, slice(None, None, -1 if reverse else 1), rest)
+    step = -1 if reverse else 1
+    indices = _indices(deque, slice(None, None, step), rest)
     positions, values = _read(deque, indices)
     found = [at for at, item in enumerate(values) if item == value][:most][:BRIEF_ITEMS]
     searched = found[-1] + 1 if len(found) == BRIEF_ITEMS else len(values)
@@ -272,15 +294,20 @@ def trim(
         excess = max(deque.length - _kept_length(start, stop), 0)
         left = left[:excess]
         right = right[max(len(right) + len(left) - excess, 0) :]
-    elif kept := range(deque.length)[start:stop]:
-        left, right = range(kept.start), range(kept.stop, deque.length)
     else:
-        return deque.clear(), None
+        kept = range(deque.length)[start:stop]
+        if not kept:
+            return deque.clear(), None
+        left = range(kept.start)
+        right = range(kept.stop, deque.length)
     at_left = _positions(deque, left[:BRIEF_ITEMS])
     at_right = _positions(deque, right[::-1][: BRIEF_ITEMS - len(at_left)])
     remaining = [_rest(deque, left[len(at_left) :]), _rest(deque, right[::-1][len(at_right) :])]
     _delete(deque, at_left + at_right)
-    return len(at_left) + len(at_right), remaining if any(remaining) else None
+    removed = len(at_left) + len(at_right)
+    if not any(remaining):
+        return removed, None
+    return removed, remaining
 
 
 # --- undoing pops (SAFETY 52) -----------------------------------------------------------------------------------------
@@ -300,11 +327,15 @@ def put_back(deque: Collection, pops: Pops, values: Sequence[Any], left: bool) -
     checksums = [crc32(wire.pack(value)) for value in values]
     wanted = {(checksum, left) for checksum in checksums}
     for place, returned_at in pops.places.items():
-        if place[:2] in wanted and (returned_at is None or returned_at not in deque):
-            vacant.setdefault(place[0], []).append(place)
+        checksum, was_left, _, _ = place
+        if (checksum, was_left) not in wanted:
+            continue
+        if returned_at is None or returned_at not in deque:
+            vacant.setdefault(checksum, []).append(place)
     for value, checksum in zip(values, checksums, strict=True):
-        places = vacant.get(checksum)
-        if not places or (position := _free_position(deque, places[-1])) is None:
+        places = vacant.get(checksum, [])
+        position = _free_position(deque, places[-1]) if places else None
+        if position is None:
             push(deque, [value], left, None)
             continue
         deque.check_size(position, value)
@@ -322,7 +353,10 @@ def _free_position(deque: Collection, place: Place) -> bytes | None:
         cursor = _cursor(position)
         if abs(cursor) > _ZERO // 2:
             return None
-        position = _position(cursor - _FAR if left else cursor + _FAR) + position[_NUMBER_BYTES:]
+        cursor += -_FAR if left else _FAR
+        position = _position(cursor) + position[_NUMBER_BYTES:]
     if position in deque:
-        position = (position if left else (int.from_bytes(position) - 1).to_bytes(len(position))) + _HALF
+        if not left:
+            position = (int.from_bytes(position) - 1).to_bytes(len(position))
+        position += _HALF
     return None if position in deque else position

@@ -73,15 +73,14 @@ class DumpedMembers:
 
     def learn(self, rows: Iterable[tuple[Key, StoredEntry]]) -> None:
         """Read some entries of the snapshot. Members can be tested once all of them have been read."""
-        self._table.update(
-            (key, entry)
-            for key, entry in rows
-            if (
-                is_anchor(key)
-                if isinstance(key, bytes) and is_member(key)
-                else (header := header_in(entry)) and header.cursor != INLINE and not is_subscribers(key)
-            )
-        )
+        for key, entry in rows:
+            if isinstance(key, bytes) and is_member(key):
+                if is_anchor(key):
+                    self._table[key] = entry
+                continue
+            header = header_in(entry)
+            if header and header.cursor != INLINE and not is_subscribers(key):
+                self._table[key] = entry
 
     def forget(self, chores: Chores) -> None:
         """Forget the snapshot, and leave freeing the memory to a chore."""
@@ -105,8 +104,11 @@ class DumpedMembers:
 
     def _needed_starts(self, anchor: bytes) -> tuple[bytes, ...]:
         """Return how the suffixes of a generation's needed members begin. Garbage has none."""
-        name = unpack_entry(self._table.get(anchor, ABSENT) if is_member(anchor) else ABSENT)[1]
+        anchor_entry = self._table.get(anchor, ABSENT) if is_member(anchor) else ABSENT
+        _, name, _ = unpack_entry(anchor_entry)
         header = header_in(self._table.get(name, ABSENT))
         if header is None or header.generation != split_member(anchor)[0]:
             return ()
-        return _NEEDED[header.kind] if self._selects is None or self._selects(name) else ()
+        if self._selects is not None and not self._selects(name):
+            return ()
+        return _NEEDED[header.kind]

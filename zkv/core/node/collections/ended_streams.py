@@ -42,7 +42,8 @@ def end_of(state: NodeState, shard: int, name: Key) -> tuple[bytes, bool]:
     noted, is_exact = _read(state, shard).find(name)
     ends = _ends(store, shard, store.collections.anchors_of(shard, name))
     if ends:
-        return max(*ends.values(), noted if is_exact else ZERO_ID), True
+        listed_end = noted if is_exact else ZERO_ID
+        return max(*ends.values(), listed_end), True
     return noted, is_exact
 
 

@@ -62,7 +62,8 @@ def remove_entries(stream: Collection, ids: Sequence[bytes], *, is_trim: bool) -
 
 
 def _pending(group: ConsumerGroup, ids: Sequence[bytes]) -> filter[Selection]:
-    found = group.selections(dict.fromkeys(ids) if group.record.pending else {})
+    wanted = dict.fromkeys(ids) if group.record.pending else {}
+    found = group.selections(wanted)
     return filter(lambda selection: selection.run.line != GONE, found)
 
 

@@ -204,7 +204,10 @@ class ConsumerGroup:
         """Yield the pending entries among some ids. Each must have the claim that it maps to, unless that is None."""
         ids = sorted(wanted)
         at = 0
-        while at < len(ids) and (run := next(self.runs(ids[at]), None)) is not None:
+        while at < len(ids):
+            run = next(self.runs(ids[at]), None)
+            if run is None:
+                return
             begin = bisect_left(ids, run.first, at)
             at = bisect_right(ids, run.last, at)
             accepted = None, run.claim
@@ -217,9 +220,13 @@ class ConsumerGroup:
 
     def cause_of(self, run: Run) -> bytes:
         """Return why the last attempt at a run has failed, or b"". Raises like `Collection.get`."""
-        if run.cause == CLAIM_EXPIRED or (run.line == LAST and 0 < run.due_ms <= self.stream.now_ms):
+        if run.cause == CLAIM_EXPIRED:
             return EXPIRED_CAUSE
-        return bytes(self.stream.get(self.scope + CAUSE + run.first)) if run.cause == CAUSE_IS_STORED else b""
+        if run.line == LAST and 0 < run.due_ms <= self.stream.now_ms:  # the claim of its last attempt has expired
+            return EXPIRED_CAUSE
+        if run.cause == CAUSE_IS_STORED:
+            return bytes(self.stream.get(self.scope + CAUSE + run.first))
+        return b""
 
     def load_causes(self, runs: Sequence[Run]) -> None:
         """Have the stored causes of some runs read from disk together, if they are spilled."""
@@ -232,18 +239,22 @@ class ConsumerGroup:
     def places(self, line: bytes, bounds: tuple[bytes, bytes], limit: int) -> list[bytes]:
         """Return the first `limit` places of a line within `due` or `not_due`. A place is a due time and a last id."""
         start = self.scope + line
-        return [suffix[len(start) :] for suffix in self.stream.select(start + bounds[0], start + bounds[1], limit)]
+        low, high = bounds
+        return [suffix[len(start) :] for suffix in self.stream.select(start + low, start + high, limit)]
 
     def count_runs(self, line: bytes, bounds: tuple[bytes, bytes]) -> int:
         """Return the number of runs in a line within some bounds."""
-        return self.stream.count(self.scope + line + bounds[0], self.scope + line + bounds[1])
+        low, high = bounds
+        return self.stream.count(self.scope + line + low, self.scope + line + high)
 
     def count_entries(self, line: bytes, bounds: tuple[bytes, bytes]) -> int:
         """Return the number of entries in a line within some bounds. There are fewer than `RUN_ENTRIES` lanes."""
         total = self.count_runs(line, bounds)
         lanes = self.scope + line.lower()
         start = lanes
-        while total and (found := self.stream.select(start, lanes + END, 1)):
+        if not total:
+            return 0
+        while found := self.stream.select(start, lanes + END, 1):
             size = found[0][len(lanes)]
             total += (size - 1) * self.count_runs(line.lower() + bytes((size,)), bounds)
             start = lanes + bytes((size + 1,))
@@ -259,16 +270,22 @@ class ConsumerGroup:
         stream = self.stream
         scope = self.scope
         mark = b"" if exists else None
-        line, due_ms = (DELAYED, 0) if run.line == READY else (run.line, run.due_ms)
+        line = run.line
+        due_ms = run.due_ms
+        if line == READY:
+            line = DELAYED
+            due_ms = 0
         place = due_ms.to_bytes(TIME_BYTES) + run.last
-        stream.put(scope + RUN + run.last, run.packed() if exists else None)
+        packed = run.packed() if exists else None
+        stream.put(scope + RUN + run.last, packed)
         stream.put(scope + line + place, mark)
         stream.put(self._index_of(run.consumer) + run.last, mark)
         if run.size > 1:
             stream.put(scope + line.lower() + bytes((run.size,)) + place, mark)
         gained = run.size if exists else -run.size
         self._gained += gained
-        self.update_consumer(run.consumer, pending=(self.consumer(run.consumer) or Consumer()).pending + gained)
+        consumer = self.consumer(run.consumer) or Consumer()
+        self.update_consumer(run.consumer, pending=consumer.pending + gained)
 
     def add(self, run: Run) -> None:
         """Store a run that overlaps no other."""
@@ -294,7 +311,8 @@ class ConsumerGroup:
                 changed = transition(piece) if is_chosen else piece
                 if changed is not None:
                     self.add(changed)
-                if run.cause == CAUSE_IS_STORED and (changed is None or changed.cause != CAUSE_IS_STORED):
+                keeps_cause = changed is not None and changed.cause == CAUSE_IS_STORED
+                if run.cause == CAUSE_IS_STORED and not keeps_cause:
                     self.stream.delete(self.scope + CAUSE + run.first)
 
     def forget(self, run: Run) -> None:

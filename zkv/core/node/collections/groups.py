@@ -111,7 +111,9 @@ def page(stream: Collection, low: bytes) -> tuple[list[GroupCounts], bool] | Non
     """
     groups = groups_of(stream, low, COUNTED_AT_ONCE + 1)
     stream.is_partial = len(groups) > COUNTED_AT_ONCE
-    return (list(map(_counts_of, groups[:COUNTED_AT_ONCE])), stream.is_partial) if stream.exists else None
+    if not stream.exists:
+        return None
+    return list(map(_counts_of, groups[:COUNTED_AT_ONCE])), stream.is_partial
 
 
 def readiness(group: ConsumerGroup) -> tuple[int, float]:
@@ -138,7 +140,8 @@ def dead(group: ConsumerGroup, after: bytes, most: int) -> tuple[list[Delivery],
     """Return up to `most` dead letters after a position, and the position of the last if more may follow."""
     most = min(most, CLAIMS_AT_ONCE)
     letters: list[tuple[bytes, Run]] = []
-    for place in group.places(LAST, (after + FIRST, due(group.stream.now_ms)[1]), most):
+    _, end_of_due = due(group.stream.now_ms)
+    for place in group.places(LAST, (after + FIRST, end_of_due), most):
         if len(letters) < most:
             run = group.run_at(place)
             time = place[:TIME_BYTES]
@@ -150,7 +153,11 @@ def dead(group: ConsumerGroup, after: bytes, most: int) -> tuple[list[Delivery],
         (position[TIME_BYTES:], run.claim, run.tries, value, group.cause_of(run))
         for (position, run), value in zip(letters, values, strict=False)
     ]
-    return rows, letters[len(rows) - 1][0] if rows and (len(rows) == most or len(rows) < len(letters)) else None
+    may_have_more = len(rows) == most or len(rows) < len(letters)
+    if not rows or not may_have_more:
+        return rows, None
+    last_position, _ = letters[len(rows) - 1]
+    return rows, last_position
 
 
 @verb
@@ -159,7 +166,8 @@ def pending(group: ConsumerGroup, low: bytes) -> tuple[list[PendingRun], bool]:
     now_ms = group.stream.now_ms
     runs = list(islice(group.runs(low), CLAIMS_AT_ONCE + 1))
     group.stream.is_partial = len(runs) > CLAIMS_AT_ONCE
-    group.load_causes(runs := runs[:CLAIMS_AT_ONCE])
+    runs = runs[:CLAIMS_AT_ONCE]
+    group.load_causes(runs)
     return [portable_run(run, group.cause_of(run), now_ms) for run in runs], group.stream.is_partial
 
 
@@ -183,7 +191,9 @@ def create(
     if summary.groups >= MAX_GROUPS:
         raise CallFailed(wire.TOO_LARGE)
     state = streams.state_of(stream)
-    record = GroupRecord(summary.last_number + 1, state.own_last if position is None else position, entries_read)
+    if position is None:
+        position = state.own_last
+    record = GroupRecord(summary.last_number + 1, position, entries_read)
     stream.put(GROUP + name, record.packed())
     stream.put(SUMMARY, summary._replace(groups=summary.groups + 1, last_number=record.number).packed())
     streams.save(stream, state)
@@ -193,7 +203,8 @@ def create(
 @verb
 def seek(group: ConsumerGroup, position: bytes | None, entries_read: int) -> bool:
     """Continue after `position`, or by default after the last entry. Pending entries stay so."""
-    position = streams.state_of(group.stream).own_last if position is None else position
+    if position is None:
+        position = streams.state_of(group.stream).own_last
     group.record = group.record._replace(position=position, entries_read=entries_read)
     return True
 
@@ -279,9 +290,11 @@ def deliver_new(group: ConsumerGroup, most: int, state: Callable[[], Run] | None
     """
     stream = group.stream
     ids = entry_ids(stream, group.record.position + FIRST, None, min(most, BRIEF_ITEMS))
-    if state and ids and group.is_full:
-        raise CallFailed(wire.NO_ROOM)
-    is_rewound = bool(state and ids and group.record.pending and group.overlaps(ids[0], ids[-1]))
+    is_rewound = False
+    if state and ids:  # they become pending
+        if group.is_full:
+            raise CallFailed(wire.NO_ROOM)
+        is_rewound = group.record.pending != 0 and group.overlaps(ids[0], ids[-1])
     if is_rewound:
         del ids[CLAIMS_AT_ONCE:]
     values = values_of(stream, ids)
@@ -317,7 +330,7 @@ def _due_batch(group: ConsumerGroup, most: int, max_tries: int | None) -> tuple[
         if is_delivered_alone(run.tries + 1, max_tries):
             return batch or [(run, group.ids_of(run))], False
         batch.append((run, group.ids_of(run)))
-        most = most - run.size
+        most -= run.size
         if most <= 0:
             break
     return batch, most > 0 and len(batch) < CLAIMS_AT_ONCE
@@ -330,7 +343,8 @@ def _take_again(group: ConsumerGroup, most: int, due_ms: int, max_tries: int | N
     batch, has_room = _due_batch(group, most, max_tries)
     if not batch:
         return taken, has_room
-    if is_delivered_alone(batch[0][0].tries + 1, max_tries):
+    first_run, _ = batch[0]
+    if is_delivered_alone(first_run.tries + 1, max_tries):
         most = 1
     group.load_causes([run for run, _ in batch])
     ids = [entry_id for _, members in batch for entry_id in members][:most]
@@ -338,7 +352,8 @@ def _take_again(group: ConsumerGroup, most: int, due_ms: int, max_tries: int | N
     claim = group.new_claim()
 
     def take_run(run: Run) -> Run:
-        run = run._replace(cause=CLAIM_EXPIRED if run.line == TAKEN else run.cause)
+        if run.line == TAKEN:
+            run = run._replace(cause=CLAIM_EXPIRED)
         return claims.taken(run, due_ms, max_tries, claim)._replace(delivered_ms=stream.now_ms, consumer=WORKERS)
 
     for run, members in batch:
@@ -412,7 +427,10 @@ def release(group: ConsumerGroup, named: Claims, delay_ms: int, is_unused: bool,
 
     If the node or the quota has no room for the cause, the entries are released without one.
     """
-    cause = group.stream.fitting_cause(cause, group.scope + CAUSE, len(named)) if cause and not is_unused else b""
+    if is_unused:
+        cause = b""
+    elif cause:
+        cause = group.stream.fitting_cause(cause, group.scope + CAUSE, len(named))
 
     def release_run(run: Run) -> Run:
         run = claims.released(group.stream, run, delay_ms, group.new_claim(), is_unused=is_unused)
@@ -431,12 +449,13 @@ def revive(group: ConsumerGroup, named: Claims) -> list[bool]:
 
     def revive_run(run: Run) -> Run:
         has_expired = run.line == LAST and 0 < run.due_ms <= group.stream.now_ms
-        run = run._replace(cause=CLAIM_EXPIRED if has_expired else run.cause)
+        if has_expired:
+            run = run._replace(cause=CLAIM_EXPIRED)
         return claims.revived(group.stream, run, group.new_claim())
 
     exist = [ENTRY + entry_id in group.stream for entry_id, _ in named]
     held = iter(_change(group, list(compress(named, exist)), revive_run))
-    return [exists and next(held) for exists in exist]
+    return [next(held) if exists else False for exists in exist]
 
 
 @verb

@@ -34,8 +34,10 @@ def contains(hash_: Collection, field: bytes) -> bool:
 def page(hash_: Collection, after: bytes, with_values: bool) -> tuple[list[bytes], list[Any], bool]:
     """Return the next fields after `after`, their values if they are wanted, and whether there are more."""
     fields = hash_.page(after + FIRST, END)
-    values = hash_.values(fields) if with_values else []
-    fields = fields[: len(values)] if with_values else fields
+    values = []
+    if with_values:
+        values = hash_.values(fields)
+        fields = fields[: len(values)]
     return fields, values, hash_.continues_after(fields)
 
 
@@ -46,7 +48,8 @@ def update(hash_: Collection, items: Sequence[tuple[bytes, Any]]) -> int:
         if field == STATE:  # no packed field has this form, and it would be taken for the end of a stream
             raise CallFailed(wire.WRONG_TYPE)
         hash_.check_size(field, value)
-        hash_.length += field not in hash_
+        if field not in hash_:
+            hash_.length += 1
         hash_.put(field, value)
     return hash_.length - before
 
@@ -54,7 +57,9 @@ def update(hash_: Collection, items: Sequence[tuple[bytes, Any]]) -> int:
 def add(hash_: Collection, field: bytes, value: Any) -> int:
     """Set a field unless it exists, and return 1 if it was set and otherwise 0."""
     hash_.is_unmet = field in hash_
-    return 0 if hash_.is_unmet else update(hash_, [(field, value)])
+    if hash_.is_unmet:
+        return 0
+    return update(hash_, [(field, value)])
 
 
 def setdefault(hash_: Collection, field: bytes, value: Any) -> Any:
@@ -103,7 +108,8 @@ def delete(hash_: Collection, fields: Sequence[bytes]) -> int:
 def pop(hash_: Collection, field: bytes | None) -> tuple[bytes, Any] | None:
     """Delete a field, or the last one if it is None. Return the field and its value, or None if it is missing."""
     field = field or next(iter(hash_.select(FIRST, END, 1, reverse=True)), None)
-    if field is None or (value := hash_.get(field)) is None:
+    value = None if field is None else hash_.get(field)
+    if field is None or value is None:
         hash_.is_unmet = True
         return None
     hash_.delete_items([field])

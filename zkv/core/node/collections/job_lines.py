@@ -105,7 +105,10 @@ def set_cause(queue: Collection, name: bytes, cause: bytes) -> None:
     """Replace the cause of a job's last failure. If there is no room for the new one, the job has none."""
     if JOB_CAUSE + name in queue:
         queue.delete(JOB_CAUSE + name)
-    if cause and queue.state.may_store_job_causes and (cause := queue.fitting_cause(cause, JOB_CAUSE)):
+    if not cause or not queue.state.may_store_job_causes:
+        return
+    cause = queue.fitting_cause(cause, JOB_CAUSE)
+    if cause:
         queue.put(JOB_CAUSE + name, cause)
 
 
@@ -168,7 +171,10 @@ def most_urgent(queue: Collection, now_ms: int, limit: int) -> list[bytes]:
     """Return the places of up to `limit` due jobs of DELAYED and TAKEN, by priority and then by due time."""
 
     def rank(bounds: tuple[bytes, bytes]) -> int:
-        return MAX_PRIORITY if bounds[0] in TIMED else bounds[0][1]
+        low, _ = bounds
+        if low in TIMED:  # the main lane, whose jobs count as priority 0
+            return MAX_PRIORITY
+        return low[1]  # in other lanes, the rank follows the letter
 
     lanes = _in_lanes(queue, *due(DELAYED, now_ms)) + _in_lanes(queue, *due(TAKEN, now_ms))
     places: list[bytes] = []

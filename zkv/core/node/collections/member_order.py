@@ -40,7 +40,11 @@ class MemberOrder:
         suffixes = self._deleted if is_stored else self._added
         at = bisect_left(suffixes, suffix)
         is_listed = suffixes[at : at + 1] == [suffix]
-        suffixes[at : at + is_listed] = [] if is_stored == exists else [suffix]
+        must_be_listed = is_stored != exists
+        if must_be_listed and not is_listed:
+            suffixes.insert(at, suffix)
+        elif is_listed and not must_be_listed:
+            del suffixes[at]
 
     def update_many(self, changes: Mapping[bytes, tuple[bool, bool]]) -> None:
         """Do what `update` does for each suffix -> (is_stored, exists). Unlike many inserts, this takes linear time."""
@@ -74,12 +78,19 @@ class MemberOrder:
 
     def select(self, low: bytes, high: bytes, limit: int, *, reverse: bool) -> list[bytes]:
         """Return the first `limit` suffixes from `low` up to but excluding `high`, or with `reverse` the last ones."""
-        kept = (self._select_kept if self._deleted else self._select_stored)(low, high, limit, reverse)
+        if self._deleted:
+            kept = self._select_kept(low, high, limit, reverse)
+        else:
+            kept = self._select_stored(low, high, limit, reverse)
         first = bisect_left(self._added, low)
         end = bisect_left(self._added, high)
         if first >= end:
             return kept
-        added = self._added[max(first, end - limit) : end] if reverse else self._added[first : min(end, first + limit)]
+        if reverse:
+            first = max(first, end - limit)
+        else:
+            end = min(end, first + limit)
+        added = self._added[first:end]
         self.visited += len(added)
         return list(islice(merge(kept, _in_direction(added, reverse), reverse=reverse), limit))
 
@@ -93,9 +104,15 @@ class MemberOrder:
         first = self._kept_below(low)
         end = self._kept_below(high)
         kept: list[bytes] = []
-        while (lacking := min(limit, end - first) - len(kept)) > 0:
-            start = self._kept_at(end - 1 - len(kept) if reverse else first + len(kept))
-            run = self._select_stored(*((low, start + b"\0") if reverse else (start, high)), lacking, reverse)
+        wanted = min(limit, end - first)
+        while len(kept) < wanted:
+            lacking = wanted - len(kept)
+            if reverse:
+                start = self._kept_at(end - 1 - len(kept))
+                run = self._select_stored(low, start + b"\0", lacking, reverse)
+            else:
+                start = self._kept_at(first + len(kept))
+                run = self._select_stored(start, high, lacking, reverse)
             lowest, highest = sorted((run[0], run[-1]))
             deleted = set(self._deleted[bisect_left(self._deleted, lowest) : bisect_right(self._deleted, highest)])
             kept += [suffix for suffix in run if suffix not in deleted]

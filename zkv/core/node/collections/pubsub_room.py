@@ -56,8 +56,11 @@ def admit(state: NodeState, shard: int, key: Key, growth: int) -> int:
     will_shrink = is_messages(key) and not is_small
     total = storage.store.collections.pubsub_bytes + growth
     is_free = storage.used_bytes + growth <= limit
-    fits = growth <= 0 or total <= ASSURED * limit or (is_free and (total <= BORROWED * limit or is_small))
-    if fits and not (will_shrink and size > BURST_BYTES):
+    is_assured = growth <= 0 or total <= ASSURED * limit
+    may_borrow = total <= BORROWED * limit or is_small
+    fits = is_assured or (is_free and may_borrow)
+    exceeds_burst = will_shrink and size > BURST_BYTES
+    if fits and not exceeds_burst:
         return wire.OK
     if not will_shrink or growth > limit:
         return wire.NO_ROOM

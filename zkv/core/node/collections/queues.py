@@ -84,7 +84,8 @@ def _load(queue: Collection, jobs: Sequence[tuple[bytes, Job]], with_causes: boo
         if JOB_VALUE + name not in members:
             break
         cause = EXPIRED_CAUSE if job.has_expired(now_ms) else members.get(JOB_CAUSE + name, b"")
-        loaded.append(wire.new_tuple(Loaded, (name, job, members[JOB_VALUE + name], (cause,) if with_causes else ())))
+        causes = (cause,) if with_causes else ()
+        loaded.append(wire.new_tuple(Loaded, (name, job, members[JOB_VALUE + name], causes)))
     return loaded
 
 
@@ -123,7 +124,8 @@ def summary(queue: Collection) -> tuple[int, int, int, int, int | None]:
     for line in TIMED:
         times += map(job_lines.due_ms_of, job_lines.select(queue, *due(line, now_ms), 1))
     oldest_ms = min(filter(None, times), default=None)
-    return *counts(queue), None if oldest_ms is None else max(0, now_ms - oldest_ms)
+    age_ms = None if oldest_ms is None else max(0, now_ms - oldest_ms)
+    return *counts(queue), age_ms
 
 
 def _ready_times(queue: Collection) -> list[int]:
@@ -185,7 +187,9 @@ def jobs(
     rows = [
         [name, value, job.priority, job.tries, _due_in_ms(job, now_ms), *cause] for name, job, value, cause in found
     ]
-    return rows, found[-1].job.position if 0 < len(found) < len(places) else None
+    has_more = 0 < len(found) < len(places)
+    position = found[-1].job.position if has_more else None
+    return rows, position
 
 
 def next_due_ms(queue: Collection) -> float:
@@ -210,22 +214,18 @@ def page(queue: Collection, after: bytes, *, with_causes: bool = False) -> tuple
     """Return the next jobs in the order of the lines, as rows for `put`, and the position of the last, or None."""
     for line in (DELAYED, LAST, READY, TAKEN):
         start = max(line, after + b"\0")
-        if start[:1] == line and (places := job_lines.select(queue, start, line + END, AT_ONCE)):
-            now_ms = queue.now_ms
-            found = _deliver(queue, places, with_causes)
-            rows = [
-                [
-                    name,
-                    value,
-                    job.priority,
-                    0 if line == READY else max(0, job.due_ms - now_ms),
-                    job.tries,
-                    line == LAST,
-                    *cause,
-                ]
-                for name, job, value, cause in found
-            ]
-            return rows, found[-1].job.position
+        if start[:1] != line:
+            continue  # `after` lies in a later line
+        places = job_lines.select(queue, start, line + END, AT_ONCE)
+        if not places:
+            continue
+        now_ms = queue.now_ms
+        found = _deliver(queue, places, with_causes)
+        rows = []
+        for name, job, value, cause in found:
+            delay_ms = 0 if line == READY else max(0, job.due_ms - now_ms)
+            rows.append([name, value, job.priority, delay_ms, job.tries, line == LAST, *cause])
+        return rows, found[-1].job.position
     return [], None
 
 

@@ -25,7 +25,8 @@ class SliceTimer:
         """Return the size that a slice may have now. It is the full size while a write waits for memory."""
         if self._state.storage.wanted_bytes:
             return full_size
-        return self._debt.enlarge(0 if only_owed else self._state.client_load.slice_of(full_size), full_size)
+        paced_size = 0 if only_owed else self._state.client_load.slice_of(full_size)
+        return self._debt.enlarge(paced_size, full_size)
 
     def begin(self, *, is_blocked: bool = False) -> None:
         """Record a slice. `is_blocked` means that it could do nothing, so the next must not follow at once."""

@@ -57,8 +57,10 @@ def _slice(scores: Collection, order: bytes, low: bytes, high: bytes, wanted: sl
     high = order + high
     ranks = range(total)[wanted]
     if ranks and ranks.start:
-        first = scores.nth(low, total - 1 - ranks.start if reverse else ranks.start)
-        low, high = (low, first + FIRST) if reverse else (first, high)
+        if reverse:
+            high = scores.nth(low, total - 1 - ranks.start) + FIRST
+        else:
+            low = scores.nth(low, ranks.start)
     found = scores.page(low, high, len(ranks), reverse=reverse)
     scores.is_partial = len(found) < len(ranks)
     return [suffix[len(order) :] for suffix in found], len(ranks) - len(found)
@@ -77,7 +79,8 @@ def members(scores: Collection, low: bytes, high: bytes, start: int | None, stop
 
 def update(scores: Collection, items: Sequence[tuple[bytes, float]]) -> int:
     """Add members or change their scores, and return how many were new."""
-    return add(scores, items, 0)[0]
+    new, _, _ = add(scores, items, 0)
+    return new
 
 
 def add(scores: Collection, items: Sequence[tuple[bytes, float]], conditions: int) -> tuple[int, int, int]:
@@ -92,8 +95,10 @@ def add(scores: Collection, items: Sequence[tuple[bytes, float]], conditions: in
             skipped += 1
         elif before != number:
             _move(scores, member, before, number)
-            new = new + (before is None)
-            moved = moved + (before is not None)
+            if before is None:
+                new += 1
+            else:
+                moved += 1
     scores.is_unmet = skipped > 0
     return new, moved, skipped
 
@@ -101,8 +106,13 @@ def add(scores: Collection, items: Sequence[tuple[bytes, float]], conditions: in
 def _allows(conditions: int, before: float | None, number: float) -> bool:
     if before is None:
         return not conditions & IF_PRESENT
-    violated = IF_ABSENT | (0 if number > before else IF_GREATER) | (0 if number < before else IF_LESS)
-    return not conditions & violated
+    if conditions & IF_ABSENT:
+        return False
+    if conditions & IF_GREATER and not number > before:
+        return False
+    if conditions & IF_LESS:
+        return number < before
+    return True
 
 
 def _move(scores: Collection, member: bytes, before: float | None, number: float) -> None:
@@ -141,7 +151,8 @@ def _remove_places(scores: Collection, places: Sequence[bytes], remaining: int =
         scores.delete(SCORE + place[NUMBER_BYTES:])
         scores.delete(_ORDER + place)
     scores.length -= len(places)
-    return len(places), places[-1] if places else None, remaining
+    last = places[-1] if places else None
+    return len(places), last, remaining
 
 
 def remove_page(
@@ -156,7 +167,8 @@ def remove_members(
 ) -> Removal:
     """Remove the first items of what `members` returns."""
     ranks = range(count_members(scores, low, high))[start:stop]
-    places = members(scores, low, high, ranks.start, min(ranks.stop, ranks.start + SCORED_ITEMS), reverse)[0]
+    page_stop = min(ranks.stop, ranks.start + SCORED_ITEMS)
+    places, _ = members(scores, low, high, ranks.start, page_stop, reverse)
     scores.is_partial = len(places) < len(ranks)
     return _remove_places(scores, places, len(ranks) - len(places))
 

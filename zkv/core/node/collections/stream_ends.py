@@ -83,15 +83,22 @@ class StreamEnds:
         """Return the id of a listed stream and True, or else an upper bound and False."""
         owner, hashed = _hashes_of(name)
         end = self.listed.get((owner, hashed)) or self.listed.get((_UNKNOWN, hashed))
-        return (self._floor_of(owner), False) if end is None else (end, True)
+        if end is None:
+            return self._floor_of(owner), False
+        return end, True
 
     def _floor_of(self, owner: bytes) -> bytes:
-        return self.floors[owner][1] if owner in self.floors else self.common_floor
+        if owner not in self.floors:
+            return self.common_floor
+        _, floor = self.floors[owner]
+        return floor
 
     def add(self, name: Key, end: bytes, now_ms: int) -> None:
         """List a stream. Those of format 1 stay listed in format 2, because no floor may take their ids."""
         owner, hashed = _hashes_of(name)
-        hashes = owner if self.has_namespaces else _UNKNOWN, hashed
+        if not self.has_namespaces:
+            owner = _UNKNOWN
+        hashes = owner, hashed
         self.listed[hashes] = max(end, self.listed.pop(hashes, ZERO_ID), self.listed.pop((_UNKNOWN, hashed), ZERO_ID))
         removable = [row for row in self.listed if row[0] != _UNKNOWN or not self.has_namespaces]
         for oldest in removable[:-LISTED]:

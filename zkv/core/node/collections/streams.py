@@ -46,8 +46,9 @@ def state_of(stream: Collection) -> StreamState:
     if packed is not None:
         return StreamState.unpacked(packed)
     end, is_exact = ended_streams.end_of(stream.state, stream.shard, stream.name)
-    if stream.earlier is not None and (packed := stream.earlier.get(STATE)) is not None:
-        end = max(end, StreamState.unpacked(packed).end)
+    earlier_state = None if stream.earlier is None else stream.earlier.get(STATE)
+    if earlier_state is not None:
+        end = max(end, StreamState.unpacked(earlier_state).end)
         is_exact = True
     return StreamState(end, end, ZERO_ID, is_exact, unpack_id(end)[0], 0)
 
@@ -62,7 +63,9 @@ def state_key(shard: int, header: Header | None) -> bytes | None:
 
     Every change of the entries writes the state. The calls of a group's workers do not.
     """
-    return member_prefix(shard, header.generation) + STATE if header is not None and header.kind == STREAM else None
+    if header is None or header.kind != STREAM:
+        return None
+    return member_prefix(shard, header.generation) + STATE
 
 
 def save(stream: Collection, state: StreamState, *, keeps_due_time: bool = False) -> None:
@@ -161,7 +164,8 @@ def follow(stream: Collection, after: bytes, limit: int, mark: int) -> tuple[Str
 
 def has_after(stream: Collection, after: bytes, before: bytes | None = None) -> bool:
     """Return whether the stream has an entry after an id, and before another if that is given."""
-    return bool(stream.select(ENTRY + after + FIRST, END if before is None else ENTRY + before, 1))
+    high = END if before is None else ENTRY + before
+    return bool(stream.select(ENTRY + after + FIRST, high, 1))
 
 
 def info(stream: Collection) -> StreamInfo | None:
@@ -194,7 +198,8 @@ def _assign(state: StreamState, wanted: Sequence[bytes], now_ms: int) -> list[by
             found = chosen or _next_id(last, now_ms)
         if found <= last or not found.startswith(chosen):
             return None
-        ids.append(last := found)
+        ids.append(found)
+        last = found
     return ids
 
 
@@ -218,7 +223,8 @@ def add(stream: Collection, rows: Sequence[Sequence[Any]], maxlen: int | None, m
     if state.origin == ZERO_ID:
         if not is_messages(stream.name):
             stream.put(SUMMARY, summary_of(stream).packed())  # now, so that a trim on a full node needs no memory
-        state = state._replace(origin=ids[0], trimmed=state.trimmed if state.trimmed < ids[0] else ZERO_ID)
+        trimmed = state.trimmed if state.trimmed < ids[0] else ZERO_ID
+        state = state._replace(origin=ids[0], trimmed=trimmed)
     state = state._replace(last=ids[-1], max_age_ms=max_age_ms or state.max_age_ms)
     if maxlen is not None and stream.length > maxlen:
         excess = min(stream.length - maxlen, max(len(ids) + 1, BRIEF_ITEMS))
@@ -234,12 +240,16 @@ def _remove_oldest(stream: Collection, state: StreamState, most: int) -> tuple[S
     """Remove up to `most` entries. Return the new state, and whether the next entry is kept for a group."""
     ids = group_losses.oldest_ids(stream, most)
     count, is_kept = group_losses.remove_entries(stream, ids, is_trim=True)
-    return state._replace(trimmed=ids[count - 1], is_exact=True) if count else state, is_kept
+    if count:
+        state = state._replace(trimmed=ids[count - 1], is_exact=True)
+    return state, is_kept
 
 
 def trim(stream: Collection, maxlen: int | None, before: bytes, most: int = BRIEF_ITEMS) -> tuple[int, bool]:
     """Remove a page of the entries that are before an id or beyond `maxlen`. Return how many, and if more remain."""
-    excess = max(stream.count(ENTRY, ENTRY + before), 0 if maxlen is None else stream.length - maxlen)
+    excess = stream.count(ENTRY, ENTRY + before)
+    if maxlen is not None:
+        excess = max(excess, stream.length - maxlen)
     if not excess:
         return 0, False
     length = stream.length
@@ -283,7 +293,8 @@ def set_last(stream: Collection, last: bytes, added: int | None, max_deleted: by
     if added is not None and added < stream.length:
         return "too few added"
     removed = summary.removed if added is None else added - stream.length
-    max_deleted = summary.max_deleted if max_deleted == ZERO_ID else max_deleted
+    if max_deleted == ZERO_ID:
+        max_deleted = summary.max_deleted
     stream.put(SUMMARY, summary._replace(removed=removed, max_deleted=max_deleted).packed())
     origin = last if state.origin == ZERO_ID else state.origin
     save(stream, state._replace(last=last, trimmed=min(state.trimmed, last), origin=origin))
@@ -314,7 +325,9 @@ def expire(stream: Collection, most: int) -> bool:
     has_garbage = summary_of(stream).has_garbage
     if has_garbage:
         group_losses.collect_garbage(stream, most)
-    if not trim(stream, None, max(young, _end_of_surplus(stream, most)), most)[0]:
+    before = max(young, _end_of_surplus(stream, most))
+    removed, _ = trim(stream, None, before, most)
+    if not removed:
         save(stream, state)
         if not has_garbage and stream.count(ENTRY, ENTRY + young):
             stream.cursor = 0  # a group keeps the oldest entry; see `resume_trimming`
