@@ -118,7 +118,9 @@ class _Queue:
 
     def is_ahead_of(self, ticket: Ticket, *, writes: bool) -> bool:
         """Return whether an older ticket waits here, unless both only read."""
-        firsts = self.writers[:1] + self.readers[:1] if writes else self.writers[:1]
+        firsts = self.writers[:1]
+        if writes:
+            firsts += self.readers[:1]
         return min(map(_NUMBER, firsts), default=inf) < ticket.number
 
 
@@ -176,7 +178,8 @@ class KeyQueues:
         if os.getpid() != self._pid:
             return
         with self._mutex:
-            if ticket.has_turn and (freed := self._end_turn(ticket)):
+            freed = self._end_turn(ticket) if ticket.has_turn else []
+            if freed:
                 for key in freed:
                     queue = self._queues.get(key)
                     if queue is not None:
@@ -202,7 +205,8 @@ class KeyQueues:
             now_ms = self.clock()
             wait_ms = LAPSE_MS
             for key in list(ticket.queued_for):
-                readers = self._readers.get(key, ()) if key in ticket.writes or key is COMMITTING else ()
+                waits_for_readers = key in ticket.writes or key is COMMITTING
+                readers = self._readers.get(key, ()) if waits_for_readers else ()
                 for holder in filter(None, [self._writers.get(key), *readers]):
                     if holder.lapses_ms > now_ms:
                         wait_ms = min(wait_ms, holder.lapses_ms - now_ms)
@@ -229,9 +233,11 @@ class KeyQueues:
 
     def _try_grant(self, ticket: Ticket) -> bool:
         """Give a ticket its turn if none of its keys is busy. Otherwise queue it."""
-        if (self._writers or self._readers or self._queues) and (busy := self._busy_keys(ticket)):
-            self._queue(ticket, busy)
-            return False
+        if self._writers or self._readers or self._queues:  # otherwise no key can be busy
+            busy = self._busy_keys(ticket)
+            if busy:
+                self._queue(ticket, busy)
+                return False
         ticket.granted_ms = self.clock()
         ticket.lapses_ms = ticket.granted_ms + LAPSE_MS
         ticket.has_turn = True
@@ -267,7 +273,9 @@ class KeyQueues:
         for key in ticket.reads:
             self._remove_reader(ticket, key)
         ticket.has_turn = False
-        return _in_order(self._queues.keys() & (ticket.reads | ticket.writes)) if self._queues else []
+        if not self._queues:
+            return []
+        return _in_order(self._queues.keys() & (ticket.reads | ticket.writes))
 
     def _remove_reader(self, ticket: Ticket, key: Hashable) -> None:
         readers = self._readers.get(key, {})
@@ -288,7 +296,8 @@ class KeyQueues:
                 continue
             if key is COMMITTING:
                 while queue.readers and self._has_room():
-                    self._offer(first := queue.readers[0], key)
+                    first = queue.readers[0]
+                    self._offer(first, key)
                     self._unqueue(first, (key,))  # if it still waits, then for another key
                 continue
             if key in gone.writes:
@@ -298,7 +307,10 @@ class KeyQueues:
             self._advance_writer(key)
 
     def _advance_writer(self, key: Hashable) -> None:
-        if key not in self._readers and (queue := self._queues.get(key)) is not None:
+        if key in self._readers:
+            return
+        queue = self._queues.get(key)
+        if queue is not None:
             for first in queue.writers[:1]:
                 self._offer(first, key)
 
@@ -317,7 +329,8 @@ class KeyQueues:
         for key in _in_order(new):
             ticket.queued_for[key] = None
             queue = self._queues.setdefault(key, _Queue())
-            insort(queue.writers if key in ticket.writes else queue.readers, ticket, key=_NUMBER)
+            tickets = queue.writers if key in ticket.writes else queue.readers
+            insort(tickets, ticket, key=_NUMBER)
 
     def _unqueue(self, ticket: Ticket, keys: Collection[Hashable]) -> None:
         for key in keys:

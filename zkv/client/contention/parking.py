@@ -52,6 +52,10 @@ class Flag:
 
     def wait(self, until_ms: Callable[[], float]) -> Generator[Park, Any, None]:
         """Wait until the flag is set, or the time that `until_ms` returns has come."""
-        self._sleepers.append(sleeper := _FlagSleeper())
-        while not self.is_set and (left_ms := until_ms() - self._clock()) > 0:
+        sleeper = _FlagSleeper()
+        self._sleepers.append(sleeper)
+        while not self.is_set:
+            left_ms = until_ms() - self._clock()
+            if left_ms <= 0:
+                return
             yield Park(sleeper, min(left_ms, LONGEST_PARK_MS) / 1000)

@@ -84,7 +84,9 @@ class SharedState:
         state = self._state
         link = state.links.get(primary)
         pinged_ms = None if link is None else link.pinged_ms
-        return state_of(state.map, primary) != UP or (pinged_ms is not None and self.clock() - pinged_ms > SILENT_MS)
+        if state_of(state.map, primary) != UP:
+            return True
+        return pinged_ms is not None and self.clock() - pinged_ms > SILENT_MS
 
 
 _STATES: WeakKeyDictionary[BaseConnection, SharedState] = WeakKeyDictionary()

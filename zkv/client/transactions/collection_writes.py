@@ -64,7 +64,8 @@ class CollectionWrites:
     def append(self, write: Op) -> None:
         """Add a write that the footprint has accepted."""
         self.rows.append(_row(write))
-        self.has_calls |= write.op == operations.COLLECTION
+        if write.op == operations.COLLECTION:
+            self.has_calls = True
         self._bytes += WRITE_BYTES + size_on_wire(write.value)
 
     def evaluate(self, op: Op) -> Generator[Step, Any, Any]:
@@ -91,13 +92,13 @@ class CollectionWrites:
 
     def _evaluate(self, op: Op) -> Generator[Step, Any, Any]:
         while self._has_drafts and self._bytes >= DRAFT_FROM_BYTES:
-            start, end = self._drafted, self._end_of_part()
+            start = self._drafted
+            end = self._end_of_part()
             is_last = end == len(self.rows)
             wanted = op if is_last else Op(operations.EXISTS, op.key)
+            rows = [*self.rows[start:end], _row(wanted)]
             try:
-                reply, shard_map = yield self._plan(
-                    operations.DRAFT, op, (self._attempt.transaction, start, [*self.rows[start:end], _row(wanted)])
-                )
+                reply, shard_map = yield self._plan(operations.DRAFT, op, (self._attempt.transaction, start, rows))
             except Unsupported:  # nothing was sent
                 self._has_drafts = False
                 break
@@ -123,13 +124,16 @@ class CollectionWrites:
         end = self._drafted
         size = 0
         while end < len(self.rows) and size < DRAFT_PART_BYTES:
-            end, size = end + 1, size + WRITE_BYTES + size_on_wire(self.rows[end][1])
+            _, value, _ = self.rows[end]
+            size += WRITE_BYTES + size_on_wire(value)
+            end += 1
         return end
 
     def _on_lost_draft(self) -> None:
         """Start a new draft. If others keep changing the collection, that would be necessary for every call."""
         self._drafted = 0
-        self._stale_resends += self._footprint.is_stale
+        if self._footprint.is_stale:
+            self._stale_resends += 1
         if self._stale_resends > STALE_RESENDS:
             raise Conflict("another client keeps changing a collection, so the transaction will run its function again")
 
@@ -156,7 +160,8 @@ def binding_write(op: Op, call: Sequence[Any], result: Any) -> Op | None:
         return op
     if result is None:
         return None
-    rows = [(wanted and given, value) for (wanted, value), given in zip(arguments[0], result, strict=True)]
+    # An entry that has asked for an id must get the one that the function was told. The commit assigns the others.
+    rows = [(given if wanted else wanted, value) for (wanted, value), given in zip(arguments[0], result, strict=True)]
     return op._replace(value=wire.pack((verb, rows, *arguments[1:])), operand=REQUIRED)
 
 
@@ -165,4 +170,5 @@ def _row(op: Op) -> tuple[int, Any, int]:
 
     The expiry that it keeps is lost here. No call can see that, since a collection begins only after a DELETE.
     """
-    return operations.PUT if op.op == operations.PUT_KEEPING_TTL else op.op, op.value, op.ttl_ms
+    code = operations.PUT if op.op == operations.PUT_KEEPING_TTL else op.op
+    return code, op.value, op.ttl_ms

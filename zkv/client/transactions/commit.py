@@ -79,7 +79,8 @@ class TransactionAttempt:
         clock: Callable[[], float],
         *,
         waits: bool = True,
-        heavy: set[int] | None = None,
+        may_be_large: bool = False,
+        heavy_shards: set[int] | None = None,
         has_quotas: bool = False,
         cleanup_s: Callable[[], float] = lambda: CLEANUP_S,
     ) -> None:
@@ -87,9 +88,9 @@ class TransactionAttempt:
 
         Unless it `waits`, the attempt soon gives up at a lock or a silent node that it meets before its decision.
 
-        `heavy` collects, over all attempts, the shards that have refused a step as too much work for one request. It is
-        None if the cluster cannot execute a large transaction. `has_quotas` says whether it has the feature `quotas`.
-        `cleanup_s` may shorten the timeout of ABORT and FINISH.
+        `may_be_large` says whether the cluster can execute a large transaction, and `has_quotas` whether it has the
+        feature `quotas`. `heavy_shards` collects, over all attempts, the shards that have refused a step as too much
+        work for one request. `cleanup_s` may shorten the timeout of ABORT and FINISH.
         """
         self.transaction = transaction
         self._pid = os.getpid()
@@ -113,7 +114,8 @@ class TransactionAttempt:
         """The version of the record whose renewal was refused. Further reads need not ask again."""
         self._map = ShardMap.empty()
         self._waits = waits
-        self._heavy = heavy
+        self._may_be_large = may_be_large
+        self._heavy_shards = set() if heavy_shards is None else heavy_shards
         self._has_quotas = has_quotas
         self._grace_ms: int | None = None
         self._put_bytes: int | None = None
@@ -153,7 +155,7 @@ class TransactionAttempt:
         other = copy(self)
         other._left_s = left_s
         other._cleanup_s = cleanup_s
-        other._heavy = None
+        other._may_be_large = False
         other.contended = []
         self._holding = {}
         return other
@@ -187,7 +189,10 @@ class TransactionAttempt:
         yield from self.renew()
         self._lock_wait_ms = ceil(max(1.0, min(LOCK_WAIT_MS, until_ms - self._clock())))
         try:
-            yield from self._lock_home() if shard == self._home else self._send_checked(operations.LOCK, {shard: share})
+            if shard == self._home:
+                yield from self._lock_home()
+            else:
+                yield from self._send_checked(operations.LOCK, {shard: share})
         except StillLocked:
             return False
         return True
@@ -197,18 +202,21 @@ class TransactionAttempt:
 
         Of concurrent reads, only the first renews. The others would name the version that it replaces, and fail.
         """
-        if self._version and not self._is_renewing and self._clock() >= self._renewed_ms + RENEW_MS:
-            if self._version == self._lost_version:
-                raise Conflict
-            version = self._version
-            try:
-                self._is_renewing = True
-                yield from self._lock_home()
-            except Conflict:
-                self._lost_version = version
-                raise
-            finally:
-                self._is_renewing = False
+        if not self._version or self._is_renewing:
+            return
+        if self._clock() < self._renewed_ms + RENEW_MS:
+            return
+        if self._version == self._lost_version:
+            raise Conflict
+        version = self._version
+        try:
+            self._is_renewing = True
+            yield from self._lock_home()
+        except Conflict:
+            self._lost_version = version
+            raise
+        finally:
+            self._is_renewing = False
 
     def drop_lost_locks(self, new_id: Callable[[], bytes]) -> Generator[Step, Any, None]:
         """Continue as a new attempt without locks if some are lost or were never granted.
@@ -229,14 +237,18 @@ class TransactionAttempt:
         self._home = None
         self._version = 0
         self._lost_version = 0
-        self._is_locking = self._relies_on_locks = self._home_finishes = self._may_have_committed = False
+        self._is_locking = False
+        self._relies_on_locks = False
+        self._home_finishes = False
+        self._may_have_committed = False
         self._holding = {}
         self.contended = []
 
     def _lock_home(self) -> Generator[Step, Any, None]:
         assert self._home is not None
         (reply,) = yield from self._send_checked(operations.LOCK, {self._home: self._home_share})
-        self._version, self._renewed_ms = reply.version, self._clock()
+        self._renewed_ms = self._clock()
+        self._version = reply.version
 
     # --- committing ---------------------------------------------------------------------------------------------------
 
@@ -254,7 +266,10 @@ class TransactionAttempt:
             prepared = yield from self.prepare(shares, home)
             return (yield from self.decide(prepared, writes=writes, needs_versions=needs_versions))
         shares, is_large = self._begin_commit(shares)
-        staged = (yield from self._stage(*next(iter(shares.items())))) if is_large else None
+        staged = None
+        if is_large:
+            shard, share = next(iter(shares.items()))
+            staged = yield from self._stage(shard, share)
         (reply,) = yield from self._send_checked(operations.ATOMIC, shares, decides=writes, staged=staged)
         self._holding.clear()
         return _results(next(iter(shares.values())), reply, None)
@@ -291,7 +306,8 @@ class TransactionAttempt:
         home, shares, others, replies = prepared
         (committed,) = yield from self._send_checked(operations.COMMIT, {home: _NO_SHARE}, decides=writes)
         self._holding.clear()
-        first_versions = {home: committed.value} | (yield from self._finish(home, others, needs_versions))
+        finished = yield from self._finish(home, others, needs_versions)
+        first_versions = {home: committed.value} | finished
         results: dict[int, OpResult] = {}
         for shard, reply in zip([home, *others], replies, strict=True):
             if len(results) % YIELD_OPS + len(shares[shard].ops) >= YIELD_OPS:
@@ -322,10 +338,16 @@ class TransactionAttempt:
         return Many(operations.EXISTS, keys, finish, timeout_s=timeout_s, stored=True)
 
     def _is_large(self, shares: Mapping[int, Share]) -> bool:
-        return self._heavy is not None and not (self._heavy.isdisjoint(shares) and portions.fits_one_wave(shares))
+        if not self._may_be_large:
+            return False
+        if not self._heavy_shards.isdisjoint(shares):
+            return True
+        return not portions.fits_one_wave(shares)
 
     def _needs_parts(self, shard: int, share: Share) -> bool:
-        return self._heavy is not None and bool(share.ops) and (shard in self._heavy or portions.needs_parts(share))
+        if not self._may_be_large or not share.ops:
+            return False
+        return shard in self._heavy_shards or portions.needs_parts(share)
 
     def _prepare_large(
         self, home: int, own: Share, others: Mapping[int, Share]
@@ -348,9 +370,11 @@ class TransactionAttempt:
         for shard, share in in_parts.items():
             staged = yield from self._stage(shard, share)
             (replies[shard],) = yield from self._send_checked(operations.PREPARE, {shard: share}, staged=staged)
-        for wave in portions.waves({shard: share for shard, share in shares.items() if shard not in in_parts}):
+        whole = {shard: share for shard, share in shares.items() if shard not in in_parts}
+        for wave in portions.waves(whole):
             yield from self.renew()
-            replies.update(zip(wave, (yield from self._send_checked(operations.PREPARE, wave)), strict=True))
+            prepared = yield from self._send_checked(operations.PREPARE, wave)
+            replies.update(zip(wave, prepared, strict=True))
         return replies
 
     def _stage(self, shard: int, share: Share) -> Generator[Step, Any, int | None]:
@@ -367,14 +391,16 @@ class TransactionAttempt:
                 raise Conflict
             staged += reply.value
             if shard == self._home:
-                self._version, self._renewed_ms = reply.version, self._clock()
+                self._renewed_ms = self._clock()
+                self._version = reply.version
         return staged
 
     def _lock_briefly(self, shard: int, share: Share) -> Generator[Step, Any, None]:
         """Lock a share in the course of a commit. That may be out of shard order, so the wait is short."""
         if shard == self._home:
             self._home_share = _keys_only(share)
-        yield from self.lock({shard: share}, self._clock() + (LOCK_WAIT_MS if self._waits else 0))
+        wait_ms = LOCK_WAIT_MS if self._waits else 0
+        yield from self.lock({shard: share}, self._clock() + wait_ms)
 
     def _finish(
         self, home: int, others: Mapping[int, Share], needs_versions: bool
@@ -383,14 +409,18 @@ class TransactionAttempt:
         if self._home_finishes:
             self._decided.add(self.transaction, others)
             writing = [shard for shard, share in others.items() if needs_versions and share.writes]
-            return (yield from self._finish_participants(writing)) if writing else {}
+            if not writing:
+                return {}
+            return (yield from self._finish_participants(writing))
         finished = yield from self._finish_participants(list(others))
-        if len(finished) == len(others):
+        if len(finished) == len(others):  # until then, a participant may need the record (SAFETY 46)
             yield from self._clean_up(operations.FINISH, [home])
         return finished
 
     def _finish_participants(self, shards: Sequence[int]) -> Generator[Step, Any, dict[int, int | None]]:
-        replies = zip(shards, (yield from self._clean_up(operations.FINISH, shards)), strict=True)
+        """Send FINISH to `shards`, and return the first version of each that has confirmed it."""
+        received = yield from self._clean_up(operations.FINISH, shards)
+        replies = zip(shards, received, strict=True)
         return {shard: reply.value for shard, reply in replies if isinstance(reply, OpResult) and not reply.status}
 
     def repeat_rejected(self, shares: Mapping[int, Share], shard: int) -> Generator[Step, Any, None]:
@@ -399,7 +429,9 @@ class TransactionAttempt:
         Raises the error of that share, or `Conflict`. In any case, the caller must abort. The last step goes to the
         home, where it requires the record, and so proves that no lock was lost in between.
         """
-        home = self._home = shard if self._home is None else self._home
+        if self._home is None:
+            self._home = shard
+        home = self._home
         self._home_share = _keys_only(shares.get(home, _NO_SHARE))
         yield from self._lock_home()
         reading = {at: share._replace(ops=[]) for at, share in shares.items() if at != shard and share.has_reads}
@@ -426,8 +458,11 @@ class TransactionAttempt:
         asking = [shard for shard, op in holding.items() if op == operations.PREPARE and shard != self._home]
         first = [shard for shard in holding if shard not in asking]
         replies = yield from self._clean_up(operations.ABORT, first)
+        if not asking:
+            return
+        has_home_replied = isinstance(replies[0], OpResult)
         # A home whose backups are far away may have aborted without replying within a short timeout.
-        if asking and (isinstance(replies[0], OpResult) or self._cleanup_s() < CLEANUP_S):
+        if has_home_replied or self._cleanup_s() < CLEANUP_S:
             yield from self._clean_up(operations.ABORT, asking)
 
     def _clean_up(self, op: int, shards: Sequence[int]) -> Generator[Step, Any, list[OpResult | ZkvError]]:
@@ -451,7 +486,8 @@ class TransactionAttempt:
         the steps of a read without locks.
         """
         timeout_s = self._left_s()
-        if not self._waits and (is_round or op == operations.PREPARE):
+        is_brief = is_round or op == operations.PREPARE
+        if is_brief and not self._waits:
             timeout_s = min(timeout_s, BRIEF_PREPARE_S)
         values = None
         if op != operations.COMMIT:
@@ -467,44 +503,68 @@ class TransactionAttempt:
         for shard, reply in zip(shares, replies, strict=True):
             if isinstance(reply, OpResult) and reply.status:
                 self._may_have_committed = False
-                # After a wait, only an ABORT gives up the place in the node's queue at once.
-                if shard not in held and not (op == operations.LOCK and _is_still_locked(reply)):
-                    self._holding.pop(shard, None)
+                if shard in held:
+                    continue  # what an earlier step has left there remains
+                if op == operations.LOCK and _is_still_locked(reply):
+                    continue  # after a wait, only an ABORT gives up the place in the node's queue at once
+                self._holding.pop(shard, None)
         self._raise_conflict(op, shares, replies)
         for (shard, share), reply in zip(shares.items(), replies, strict=True):
             if isinstance(reply, ZkvError):
-                reply.outcome_unknown &= decides
+                if not decides:  # whatever has become of this step, it has committed no write
+                    reply.outcome_unknown = False
                 raise reply
-            if reply.status:
-                if staged is None and self._has_become_heavy(shard, reply):
-                    raise Conflict
-                if (op == operations.PREPARE or staged is not None) and reply.status != wire.NO_ROOM:
-                    self.rejected_in = shard
-                    if share.places and reply.status != wire.TOO_LARGE:
-                        self.rejected_place = share.places[reply.value[0]]
-                raise rejections.error_of(share, reply, self._map) or Conflict
+            if not reply.status:
+                continue
+            if staged is None and self._has_become_heavy(shard, reply):
+                raise Conflict
+            is_prepare_or_in_parts = op == operations.PREPARE or staged is not None
+            if is_prepare_or_in_parts and reply.status != wire.NO_ROOM:
+                self.rejected_in = shard
+                if share.places and reply.status != wire.TOO_LARGE:
+                    failed_index = reply.value[0]
+                    self.rejected_place = share.places[failed_index]
+            raise rejections.error_of(share, reply, self._map) or Conflict  # None means that it counts as a conflict
         return replies  # type: ignore[return-value]
 
     def _step(
         self, op: int, shard: int, share: Share, participants: Sequence[int], staged: int | None
     ) -> steps.TransactionStep:
-        reads, ranges, ops = share[:3] if staged is None else _part_of(share, staged)
-        decided = self._decided_in(shard) if op == operations.PREPARE else None
-        put_bytes = self._put_bytes if op == operations.PREPARE or staged is not None else None
-        optional = decided, self._grace_ms, staged, put_bytes, 1 if self.is_move else None
-        return steps.TransactionStep(reads, ranges, ops, self._home or 0, participants, self._version, *optional)
+        if staged is None:
+            reads, ranges, ops, _ = share
+        else:
+            reads, ranges, ops = _part_of(share, staged)
+        decided = None
+        put_bytes = None
+        if op == operations.PREPARE:
+            decided = self._decided_in(shard)
+        if op == operations.PREPARE or staged is not None:
+            put_bytes = self._put_bytes
+        home = self._home or 0
+        is_move = 1 if self.is_move else None
+        return steps.TransactionStep(
+            reads, ranges, ops, home, participants, self._version, decided, self._grace_ms, staged, put_bytes, is_move
+        )
 
     def _has_become_heavy(self, shard: int, reply: OpResult) -> bool:
         """Return whether a failed step may succeed in parts, and let the next attempt send it so."""
-        if self._heavy is None or shard in self._heavy or not self._waits:
+        if not self._may_be_large or not self._waits:
             return False
-        if reply.status == wire.TOO_LARGE and reply.value[1] is None:
-            self._heavy.add(shard)
-        return shard in self._heavy
+        if shard in self._heavy_shards:
+            return False  # the next attempt would do nothing new
+        if reply.status != wire.TOO_LARGE:
+            return False
+        details = reply.value[1]
+        if details is not None:
+            return False  # it has exceeded another limit than that on the work of a request
+        self._heavy_shards.add(shard)
+        return True
 
     def _decided_in(self, shard: int) -> bytes | None:
         """Return `decided` for a PREPARE. The attempt's own id stands for no transaction."""
-        return (self._decided.last_in(shard) or self.transaction) if self._home_finishes else None
+        if not self._home_finishes:
+            return None
+        return self._decided.last_in(shard) or self.transaction
 
     def _raise_conflict(self, op: int, shards: Iterable[int], replies: Sequence[OpResult | ZkvError]) -> None:
         """Record the shards in which a step has met another transaction, and raise `Conflict` if it has failed."""
@@ -533,7 +593,8 @@ class TransactionAttempt:
         wait_ms = BRIEF_WAIT_MS if op == operations.ATOMIC and not self._waits else None
         if len(keys) == 1 and op != operations.LOCK:
             operand = self._version if op == operations.COMMIT else wait_ms
-            plan = One(op, keys[0], self._one_reply, value=values and values[0], operand=operand, timeout_s=timeout_s)
+            value = values[0] if values else None
+            plan = One(op, keys[0], self._one_reply, value=value, operand=operand, timeout_s=timeout_s)
         else:  # with `shards`, a LOCK gets a request of its own, so that its wait delays no other transaction
             plan = Many(op, keys, self._all_replies, values=values, timeout_s=timeout_s, shards=shards, stored=True)
             if op == operations.LOCK:
@@ -579,7 +640,9 @@ def _keys_only(share: Share) -> Share:
 def _part_of(share: Share, staged: int) -> tuple[Any, Any, Any]:
     """Return the reads, ranges and operations of a part. The first part and the conclusion validate the reads."""
     ops = portions.next_part(share.ops, staged)
-    return ([], [], ops) if staged and ops else (share.reads, share.ranges, ops)
+    if staged == 0 or not ops:
+        return share.reads, share.ranges, ops
+    return [], [], ops
 
 
 def _lock_op(op: int) -> int:

@@ -79,7 +79,8 @@ class Contender:
         if self.updated_key is not None:
             failure = f"could not update {short(user_key(self.updated_key))} within"
             remedy = "spread the updates over more keys"
-        if self._waits and (silent := self._shared.silent_primaries()):
+        silent = self._shared.silent_primaries() if self._waits else []
+        if silent:
             cause = f"no reply from {', '.join(silent[:NAMES_SHOWN])}, which may hold up the calls on its keys"
             remedy = "see `zkv status`"
         text = f"{failure} {self._limit_ms / 1000:g} s ({cause}): raise timeout_s, or {remedy}"
@@ -127,15 +128,18 @@ class Contender:
 
     def _wait(self) -> Generator[Step, Any, None]:
         def usual_end_ms(turn_ms: float) -> float:
-            return self._last_start_ms(max(turn_ms, GROUP_TURN_MS) if self._shared.groups.recent else turn_ms)
+            if self._shared.groups.recent:
+                turn_ms = max(turn_ms, GROUP_TURN_MS)
+            return self._last_start_ms(turn_ms)
 
-        if self._waits and (
-            (yield from self.ticket.wait(usual_end_ms))
+        if self._waits:
+            if (yield from self.ticket.wait(usual_end_ms)):
+                return
             # The next turn may be shorter than the last, so it still takes one that nobody else wants.
-            or (self._shared.clock() < self._last_start_ms() and self.ticket.give_way())
-            or (yield from self.ticket.wait(lambda _: self._last_start_ms()))
-        ):
-            return
+            if self._shared.clock() < self._last_start_ms() and self.ticket.give_way():
+                return
+            if (yield from self.ticket.wait(lambda _: self._last_start_ms())):
+                return
         lacks_only_room = self.ticket.queued_for.keys() == {COMMITTING}
         self.ticket.release()
         # The cause is determined now, because a failover may end it during the pause.
@@ -175,7 +179,8 @@ class Contender:
     def _take_turn_for_ops(self, footprint: Footprint, *, is_shared: bool) -> Generator[Step, Any, bool]:
         shards = footprint.shares(self.shards)
         spans_shards = len(shards) > 1
-        if not spans_shards and (self.expected_keys or self.is_watching_batch or not footprint.requests):
+        runs_once = self.expected_keys or self.is_watching_batch or not footprint.requests
+        if runs_once and not spans_shards:
             return False  # a single step that is not run again needs no turn, and those of many callers share a request
         if self.is_watching_batch and any(map(self._shared.is_silent, shards)):
             return False
@@ -184,8 +189,12 @@ class Contender:
         if self.expected_keys:
             keys, writes = ([key for key in named if key not in self.expected_keys] for named in (keys, writes))
         # A transaction for a silent node would only wait in its room, and keep out those for other nodes.
-        needs_room = spans_shards and not (self._shared.queues and any(map(self._shared.is_silent, shards)))
-        reads: list[Hashable] = [*(keys if writes else ()), *[COMMITTING] * needs_room]
+        needs_room = spans_shards
+        if needs_room and self._shared.queues:
+            needs_room = not any(map(self._shared.is_silent, shards))
+        reads: list[Hashable] = [*keys] if writes else []
+        if needs_room:
+            reads += [COMMITTING]
         if is_shared:
             writes = []
         if self.ticket.try_take(reads, writes):
@@ -197,7 +206,8 @@ class Contender:
             self.ticket.give_up(COMMITTING)
             if self.is_watching_batch:
                 self.ticket.release()
-        return (yield from self._follow_groups(footprint.reads)) or is_stale
+        is_written_by_group = yield from self._follow_groups(footprint.reads)
+        return is_written_by_group or is_stale
 
     # --- at the nodes -------------------------------------------------------------------------------------------------
 
@@ -206,13 +216,17 @@ class Contender:
     ) -> Generator[Step, Any, None]:
         """Lock the shares of a footprint that have hot keys, or all. Raises `Conflict`."""
         has_hot_keys = self._shared.hot_keys and self.ticket.has_turn and footprint.writes
-        if not (self.may_lock and (everything or has_hot_keys)):
+        if not self.may_lock:
+            return
+        if not everything and not has_hot_keys:
             return
         shares = footprint.shares(self.shards)
-        shares = shares if everything else self._hot_shares(shares)
+        if not everything:
+            shares = self._hot_shares(shares)
         if shares and not self._waits:
             raise self.timed_out()
-        if shares and (groups := self._shared.groups.conflicting(footprint.keys, written_keys(footprint.ops))):
+        groups = self._shared.groups.conflicting(footprint.keys, written_keys(footprint.ops)) if shares else []
+        if groups:
             taken = groups[0].writes.keys() | groups[0].reads.keys()
             if self.may_join and all(share.keys & taken for share in shares.values()):
                 return  # its first member has locked those keys; others may be hot only for being in the same shard
@@ -234,7 +248,8 @@ class Contender:
         """
         hot = self._hot_shares(shares) if self._shared.hot_keys else {}
         updated = (shard for shard, share in shares.items() if share.reads and share.writes)
-        return next(iter(hot) if hot else updated, None)
+        candidates = iter(hot) if hot else updated
+        return next(candidates, None)
 
     def _hot_shares(self, shares: Mapping[int, Share]) -> dict[int, Share]:
         return {shard: share for shard, share in shares.items() if self._shared.hot_keys.any_of(share.keys)}

@@ -115,8 +115,10 @@ class Coordinator:
         self._extra_ms = 0.0
         self._work = self._size = 0
         """The largest `Footprint.work` and `Footprint.size` of any run."""
-        self._heavy: set[int] | None = None
-        """See `TransactionAttempt`."""
+        self._may_be_large = False
+        """Whether the cluster can execute a large transaction, which needs the feature `GATEWAY_CALLS`."""
+        self._heavy_shards: set[int] = set()
+        """The shards that have refused a step of some attempt as too much work for one request."""
         self.watched: WatchedKeys = UNWATCHED
         """The transaction raises `WatchedKeyChanged` if one of these keys is written before its commit."""
         self._busy_shard: int | None = None
@@ -139,7 +141,8 @@ class Coordinator:
     def extra_ms(self) -> float:
         """Move the deadline by the `EXTRA_TIME` that the transaction has earned so far, and return that time."""
         if self._extra_time is not None:
-            self._work, self._size = max(self._work, self._footprint.work), max(self._size, self._footprint.size)
+            self._work = max(self._work, self._footprint.work)
+            self._size = max(self._size, self._footprint.size)
             former_ms = self._extra_ms
             self._extra_ms = self._extra_time(self._work, self._size)
             self.contender.deadline_ms += self._extra_ms - former_ms
@@ -163,18 +166,20 @@ class Coordinator:
             shard_map: ShardMap = yield FetchMap(self.left_s())
             self.contender.shards = len(shard_map.shards)
             if self._shared.has_feature(features.GATEWAY_CALLS):
-                self._heavy = set()
+                self._may_be_large = True
             if self._declared.ops:
-                Footprint(may_be_large=self._heavy is not None).check_room(len(self._declared.ops))
+                Footprint(may_be_large=self._may_be_large).check_room(len(self._declared.ops))
             if len(self._declared.ops) > YIELD_OPS:
                 yield from self._divide(self._declared, len(shard_map.shards))
             result, replies = yield from self._run_attempts(body, len(shard_map.shards))
-            return Committed(result, [replies[place] for place in range(len(replies))], self._later_map or shard_map)
+            ordered_replies = [replies[place] for place in range(len(replies))]
+            return Committed(result, ordered_replies, self._later_map or shard_map)
         finally:
             self.contender.ticket.release()
             self.contender.extend_deadline = None  # a cycle would keep the footprint until the next collection
 
     def _run_attempts(self, body: Body, shards: int) -> Generator[Step, Any, tuple[Any, dict[int, OpResult]]]:
+        """Make attempts until one commits. Return the body's result, and the reply to each operation by its index."""
         contender = self.contender
         footprint = self._declared
         result = None
@@ -182,10 +187,12 @@ class Coordinator:
         failures = 0
         reruns = 0
         has_fixed_reads = bool(self.watched or contender.expected_keys) or contender.updated_key is not None
-        contender.may_join = self._waits and self._heavy is not None and not has_fixed_reads
+        contender.may_join = self._waits and self._may_be_large and not has_fixed_reads
         while True:
-            is_in_doubt = self._was_refused or self._rejected_in is not None
-            contender.may_join &= failures < OPTIMISTIC_ATTEMPTS and reruns < GROUP_ATTEMPTS and not is_in_doubt
+            if failures >= OPTIMISTIC_ATTEMPTS or reruns >= GROUP_ATTEMPTS:
+                contender.may_join = False  # it has failed too often, and commits alone
+            if self._was_refused or self._rejected_in is not None:
+                contender.may_join = False  # it must find out whether a stale read has caused an error
             attempt = TransactionAttempt(
                 self._new_id(),
                 self.manager,
@@ -193,7 +200,8 @@ class Coordinator:
                 self.left_s,
                 self._clock,
                 waits=self._waits,
-                heavy=self._heavy,
+                may_be_large=self._may_be_large,
+                heavy_shards=self._heavy_shards,
                 has_quotas=self._shared.has_feature(features.QUOTAS),
                 cleanup_s=contender.cleanup_s,
             )
@@ -201,7 +209,7 @@ class Coordinator:
                 yield from contender.begin_attempt(footprint, attempt, locks_everything=failures >= OPTIMISTIC_ATTEMPTS)
                 if must_run:
                     footprint = self._footprint = Footprint(
-                        may_be_large=self._heavy is not None, whole_bytes=self._shared.value_limit_bytes()
+                        may_be_large=self._may_be_large, whole_bytes=self._shared.value_limit_bytes()
                     )
                     self.pending = PendingReads(self._shared, contender, footprint, attempt)
                     result = yield from self._run_body(body, footprint, attempt, shards)
@@ -214,10 +222,12 @@ class Coordinator:
                             self.conflicts += 1
                             debug("retrying a transaction after conflict %s", self.conflicts)
                             continue
-                return result, (yield from self._commit_run(footprint, attempt, shards))
+                replies = yield from self._commit_run(footprint, attempt, shards)
+                return result, replies
             except Rerun:
                 yield from self._abort(attempt)
-                self.conflicts, reruns = self.conflicts + 1, reruns + 1
+                self.conflicts += 1
+                reruns += 1
                 debug("retrying a transaction after conflict %s", self.conflicts)
                 continue
             except Conflict:
@@ -230,7 +240,9 @@ class Coordinator:
                     raise contender.timed_out() from None
             except Exception as error:
                 yield from self._abort(attempt)
-                if not (may_be_misrouted(error) and (yield from self._follow_shards(footprint))):
+                if not may_be_misrouted(error):
+                    raise
+                if not (yield from self._follow_shards(footprint)):
                     raise
                 shards = contender.shards
             except BaseException:  # includes GeneratorExit, which means that the caller was interrupted
@@ -301,10 +313,13 @@ class Coordinator:
         self, error: Exception, footprint: Footprint, attempt: TransactionAttempt, shards: int
     ) -> Generator[Step, Any, None]:
         """Raise `Conflict` if the run that has led to `error` has stale reads. An outage may prevent this check."""
-        outages = (TimedOut, Unavailable) if isinstance(error, TimedOut | Unavailable) else ()
-        if not outages or self._clock() < self.contender.deadline_ms:
-            with suppress(*outages):  # the first one says more
-                yield from self._commit(footprint, (), attempt, shards)
+        outages: tuple[type[ZkvError], ...] = ()
+        if isinstance(error, TimedOut | Unavailable):
+            if self._clock() >= self.contender.deadline_ms:
+                return
+            outages = (TimedOut, Unavailable)  # `error` says more than a second outage would
+        with suppress(*outages):
+            yield from self._commit(footprint, (), attempt, shards)
 
     def _commit_run(
         self, footprint: Footprint, attempt: TransactionAttempt, shards: int
@@ -314,15 +329,15 @@ class Coordinator:
         If that check ends in a conflict, the next attempt makes it before its commit. Otherwise the check might never
         succeed, because a failed commit gives up its locks on busy keys, and its own intents remain for a moment.
         """
-        is_valid = self._was_refused and bool(footprint.ops)
+        validates_first = self._was_refused and bool(footprint.ops)
         began_ms = self._clock()
-        if is_valid:
+        if validates_first:
             yield from self._commit(footprint, (), attempt, shards)
             yield from attempt.restart(self._new_id)
             self._was_refused = False
         if not is_rejection_in_doubt(footprint, self._rejected_in, shards):
             try:
-                if is_valid:
+                if validates_first:
                     with suppress(Conflict):
                         return (yield from self._commit(footprint, footprint.ops, attempt, shards))
                     # The intents of the check may still fill a full node's reserve. They go within a few round trips.
@@ -330,10 +345,13 @@ class Coordinator:
                     yield Pause(min(2 * (self._clock() - began_ms) / 1000, self.left_s()))
                 return (yield from self._commit(footprint, footprint.ops, attempt, shards))
             except (AccessDenied, OutOfMemory, Unsupported) as error:  # these depend on the run, but on no key
-                if footprint.ops and not (is_valid or error.outcome_unknown):
-                    self._was_refused = True
-                    yield from attempt.restart(self._new_id)
-                    yield from self._validate_for(error, footprint, attempt, shards)
+                if validates_first or not footprint.ops:
+                    raise  # a validation of the reads alone has already been tried
+                if error.outcome_unknown:
+                    raise  # it may have committed, so no other attempt may follow (SAFETY 48)
+                self._was_refused = True
+                yield from attempt.restart(self._new_id)
+                yield from self._validate_for(error, footprint, attempt, shards)
                 raise
             except ZkvError:
                 self._rejected_in = attempt.rejected_in
@@ -363,7 +381,11 @@ class Coordinator:
     ) -> Generator[Step, Any, dict[int, OpResult]]:
         """Validate the reads of a footprint and execute `ops`. Raises `Conflict` or `Rerun`."""
         contender = self.contender
-        if self.pending.reads or (contender.ticket.has_turn and self._shared.groups.recent) or contender.is_awaited:
+        concerns_group = True
+        if not self.pending.reads:  # otherwise it depends on the writes of a commit group
+            has_turn_among_groups = contender.ticket.has_turn and bool(self._shared.groups.recent)
+            concerns_group = has_turn_among_groups or contender.is_awaited
+        if concerns_group:
             membership = Membership(self._shared, contender, attempt, self._new_id)
             shared = yield from membership.commit(footprint, ops, self.pending, self.left_s)
             if shared is not None:
@@ -374,13 +396,18 @@ class Coordinator:
             yield from attempt.drop_lost_locks(self._new_id)
         if self.watched:
             yield from check_cluster(self.watched, self.left_s)
-        if ops or self.watched or (footprint.requests > 1 and not can_be_read_again(footprint)):
-            shares = footprint.by_shard(shards, ()) if footprint.ops and not ops else footprint.shares(shards)
+        needs_steps = bool(ops or self.watched)
+        if not needs_steps and footprint.requests > 1:  # the reads of a single request need no validation
+            needs_steps = not can_be_read_again(footprint)
+        if needs_steps:
+            omits_ops = bool(footprint.ops) and not ops
+            shares = footprint.by_shard(shards, ()) if omits_ops else footprint.shares(shards)
             if only_read(ops):
                 replies = yield from self._commit_reads(footprint, shares, attempt)
                 yield from check_events(self._unchecked(footprint), shards, self.manager, self.left_s)
                 return replies
-            if self.watched and (unchecked := self._unchecked(footprint)):
+            unchecked = self._unchecked(footprint) if self.watched else []
+            if unchecked:
                 # The locks keep them missing from their check to the commit.
                 yield from attempt.restart(self._new_id)
                 yield from attempt.lock_until_commit(shares, self.contender.deadline_ms)
@@ -407,11 +434,11 @@ class Coordinator:
         is_one_step = len(shares) == 1 and not any(map(needs_parts, shares.values()))
         must_commit = is_one_step or attempt.has_locks
         may_lock = bool(shares) and namespace not in unlockable
-        if may_lock and not (must_commit or self.conflicts):
-            replies = yield from self._try_without_locks(footprint, shares, attempt)
-            if replies is not None:
-                return replies
         if may_lock and not must_commit:
+            if not self.conflicts:
+                replies = yield from self._try_without_locks(footprint, shares, attempt)
+                if replies is not None:
+                    return replies
             yield from self.contender.take_turn_to_lock(footprint)
         if must_commit or may_lock:
             try:
@@ -480,7 +507,10 @@ def can_be_read_again(footprint: Footprint) -> bool:
 
 def is_rejection_in_doubt(footprint: Footprint, shard: int | None, shards: int) -> bool:
     """Return whether a footprint has operations in a shard that has rejected one, and reads in another shard."""
-    if shard is None or shard not in (shares := footprint.shares(shards)) or not shares[shard].ops:
+    if shard is None:
+        return False
+    shares = footprint.shares(shards)
+    if shard not in shares or not shares[shard].ops:
         return False
     return any(share.has_reads for at, share in shares.items() if at != shard)
 
@@ -526,7 +556,7 @@ def execute_atomically(
         for expected in expectations:
             footprint.add_read(stored_key(client.namespace, expected.key), expected.version)
         for number, plan in enumerate(plans, 1):
-            if not number % YIELD_OPS:
+            if number % YIELD_OPS == 0:
                 yield Pause(0)
             key = stored_key(client.namespace, plan.key)
             footprint.add_op(new_tuple(Op, (plan.op, key, plan.value, plan.operand or 0, plan.ttl_ms)))

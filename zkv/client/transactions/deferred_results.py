@@ -33,7 +33,8 @@ MAX_OBJECTS: Final = 1000
 
 def find_deferred(result: Any, tx: object) -> Any:
     """Return the result, or an element of it, if that has not started and can reach `tx`. Otherwise return None."""
-    for item in result if type(result) in (tuple, list) else (result,):
+    items = result if type(result) in (tuple, list) else (result,)
+    for item in items:
         if type(item) in _LAZY and not _has_started(item) and _refers_to(item, tx):
             return item
     return None

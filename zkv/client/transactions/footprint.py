@@ -74,7 +74,9 @@ class Footprint:
         """0 after `omit_attributes`."""
         self.most_keys = TRANSACTION_KEYS if may_be_large else OLD_TRANSACTION_KEYS
         self.most_bytes = TRANSACTION_BYTES if may_be_large else OLD_TRANSACTION_BYTES
-        self._remedy = "split it into several" + ("" if may_be_large else ", or upgrade all nodes to zkv 0.4")
+        self._remedy = "split it into several"
+        if not may_be_large:
+            self._remedy += ", or upgrade all nodes to zkv 0.4"
         self.reads: dict[StoredKey, int] = {}
         """Key -> the version that was read, or 0 if it was missing."""
         self.missing_since: dict[StoredKey, int] = {}
@@ -121,11 +123,14 @@ class Footprint:
     def add_read(self, key: StoredKey, version: int) -> None:
         """Record a read of a key (SAFETY 43). Raises TooLarge."""
         self.requests += 1
-        self.work += key in self.reads
         self._shares = None
-        if key not in self.reads:
+        if key in self.reads:
+            self.work += 1
+        else:
             self._grow(1, size_on_wire(key))
-        self.is_stale |= self.reads.setdefault(key, version) != version
+        first_version = self.reads.setdefault(key, version)
+        if first_version != version:
+            self.is_stale = True
 
     def add_range(self, range_read: RangeRead, requests: int) -> None:
         """Record a range that was read in so many requests. Raises TooLarge."""
@@ -155,7 +160,8 @@ class Footprint:
             step_op = self._fitted_to_room(step_op, -size_on_wire(self.ops[place].value))
         self._grow(0, size_on_wire(step_op.value) - size_on_wire(self.ops[place].value))
         if step_op.value is not self.ops[place].value:  # otherwise only the TTL changes
-            self._has_replaced_put |= place not in self._moved and _adds_data(self.ops[place])
+            if place not in self._moved and _adds_data(self.ops[place]):
+                self._has_replaced_put = True
             self._moved.discard(place)
         if step_op.key in self.move_targets:
             self._moved.add(place)
@@ -219,7 +225,7 @@ class Footprint:
             )
         self._keys += keys
         self.size += size
-        self.work += keys or 1
+        self.work += keys or 1  # a replaced write or an empty range adds no key, but is still work
 
     @property
     def writes(self) -> bool:
@@ -261,7 +267,7 @@ class Footprint:
 
     def _fill(self, shares: dict[int, Share], shards: int, ops: Sequence[Op]) -> Iterator[None]:
         for number, (key, version) in enumerate(self.reads.items(), 1):
-            if not number % YIELD_OPS:
+            if number % YIELD_OPS == 0:
                 yield
             shares[shard_of(key, shards)].reads.append(Read(key, version, self.missing_since.get(key)))
         for range_read in self.ranges:
@@ -270,7 +276,7 @@ class Footprint:
             share = shares[shard_of(op.key, shards)]
             share.ops.append(op)
             share.places.append(place)
-            if not (place + 1) % YIELD_OPS:
+            if (place + 1) % YIELD_OPS == 0:
                 yield
         if len(ops) + self._keys > SHARE_KEYS or self.size > SHARE_BYTES:
             for share in shares.values():

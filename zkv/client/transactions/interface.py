@@ -66,7 +66,8 @@ class TransactionOperations(KeyOperations, TransactionView):
         >>> kv.transact(lambda tx: tx.mget(["a", "b", "no such key"]))
         [1, 2, None]
         """
-        return [self._codec.decode(value, default) for value in (yield from self._read_values(checked_keys(keys)))]
+        values = yield from self._read_values(checked_keys(keys))
+        return [self._codec.decode(value, default) for value in values]
 
     @operation
     def entry(self, key: Key) -> Generator[Step, Any, Entry | None]:
@@ -78,7 +79,9 @@ class TransactionOperations(KeyOperations, TransactionView):
         """
         self._commit_alone()
         entry = yield from self._steps(KeyOperations.entry.plan(self, key))
-        return entry if entry is None or entry.version else entry._replace(server="")
+        if entry is None or entry.version:
+            return entry
+        return entry._replace(server="")  # the transaction has written it itself
 
     @operation
     def version(self, key: Key) -> Generator[Step, Any, int | None]:
@@ -126,7 +129,8 @@ class TransactionOperations(KeyOperations, TransactionView):
         interval = checked_interval(prefix, start, stop)
         count = checked_limit(limit)
         partition: Any = self._stored(interval.partition)
-        low, high = partition + interval.low, partition + interval.high
+        low = partition + interval.low
+        high = partition + interval.high
         self._commit_alone()
         yield from self._before_read()
         yield from self._pending.await_turn_commits()

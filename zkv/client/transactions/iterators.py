@@ -127,7 +127,10 @@ class _Proxy:
 
         def take(*args: Any, **kwargs: Any) -> Any:
             items = found(*args, **kwargs)
-            consumption.on_item() if items else consumption.on_end()
+            if items:
+                consumption.on_item()
+            else:
+                consumption.on_end()
             return items
 
         return take
@@ -194,7 +197,8 @@ def watched(argument: Any, name: str) -> tuple[Any, Consumption | None]:
     if any(key.startswith("__") and key.endswith("__") and key not in _PROXIED for key, it in members if callable(it)):
         return argument, None
     consumption = Consumption(name)
-    return (_IteratorProxy if is_blocking else _AsyncIteratorProxy)(argument, consumption), consumption
+    proxy_class = _IteratorProxy if is_blocking else _AsyncIteratorProxy
+    return proxy_class(argument, consumption), consumption
 
 
 def original(value: Any) -> Any:

@@ -32,7 +32,9 @@ def put_bytes(shares: Mapping[int, Share]) -> int | None:
             may_be_inline.discard(key)
             sizes[key] = {None: _entry_bytes(key, value)}
         elif op == operations.COLLECTION:
-            _follow_call(sizes.setdefault(key, {}), call := wire.unpack(value))
+            item_sizes = sizes.setdefault(key, {})
+            call = wire.unpack(value)
+            _follow_call(item_sizes, call)
             if VERBS[call[0]].kind in inline.KINDS:
                 may_be_inline.add(key)
         elif op in operations.WRITES:
@@ -64,4 +66,6 @@ def _follow_call(items: dict[Hashable, int], call: list[Any]) -> None:
 
 
 def _entry_bytes(key: str | bytes, value: Any) -> int:
-    return _OVERHEAD_BYTES + size_of(key) + (0 if isinstance(value, int | float) else size_on_wire(value))
+    key_bytes = size_of(key)
+    value_bytes = 0 if isinstance(value, int | float) else size_on_wire(value)
+    return _OVERHEAD_BYTES + key_bytes + value_bytes

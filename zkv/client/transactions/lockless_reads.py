@@ -29,7 +29,10 @@ STEPS_PER_ROUND_TRIP: Final = 8
 def only_read(ops: Iterable[Op]) -> bool:
     """Return whether none of these operations can change its key."""
     for op in ops:
-        if VERBS[verb_of(op.value)].effect != READS if op.op == operations.COLLECTION else op.op in operations.WRITES:
+        if op.op == operations.COLLECTION:
+            if VERBS[verb_of(op.value)].effect != READS:
+                return False
+        elif op.op in operations.WRITES:
             return False
     return True
 
@@ -51,7 +54,8 @@ def read_without_locks(
     # A node cannot tell whether a range has been written, and one of zkv 0.3 cannot tell it of a missing key either.
     whole = [shard for shard in positions if shares[shard].ranges or not nodes_check_since]
     for shard, position in positions.items():
-        others[shard] = _confirmation(shares[shard], results, None if shard in whole else position)
+        since = None if shard in whole else position
+        others[shard] = _confirmation(shares[shard], results, since)
     plain = {shard: share for shard, share in others.items() if shard not in positions}
     if not positions or len(plain) > STEPS_PER_ROUND_TRIP:
         yield from _confirm_existing_keys(attempt, plain)
@@ -103,7 +107,8 @@ def _execute(
     rest = dict(shares)
     while rest:
         parts = {shard: _first_part(share) for shard, share in rest.items()}
-        for shard, reply in (yield from attempt.read(parts)).items():
+        replies = yield from attempt.read(parts)
+        for shard, reply in replies.items():
             positions.setdefault(shard, reply.version)
             results.update(zip(parts[shard].places, step_replies(reply), strict=True))
             share = rest.pop(shard)

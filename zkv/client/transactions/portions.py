@@ -25,7 +25,10 @@ PART_BYTES: Final = 256 * KIB
 
 def needs_parts(share: Share) -> bool:
     """Return whether a share has too many operations for one request."""
-    return CALL_KEYS * len(share.ops) > WAVE_KEYS and _load_of(share)[0] - len(share.reads) > WAVE_KEYS
+    if CALL_KEYS * len(share.ops) <= WAVE_KEYS:  # they would fit even if all were calls
+        return False
+    keys, _ = _load_of(share)
+    return keys - len(share.reads) > WAVE_KEYS
 
 
 def next_part(ops: Sequence[Op], staged: int) -> list[Op]:
@@ -33,7 +36,7 @@ def next_part(ops: Sequence[Op], staged: int) -> list[Op]:
     part: list[Op] = []
     size = 0
     for step_op in ops[staged : staged + PART_OPS]:
-        size = size + size_on_wire(step_op.value)
+        size += size_on_wire(step_op.value)
         if size > PART_BYTES and part:
             break
         part.append(step_op)
@@ -45,8 +48,8 @@ def fits_one_wave(shares: Mapping[int, Share]) -> bool:
     keys = size = 0
     for share in shares.values():
         own_keys, own_size = _load_of(share)
-        keys = keys + own_keys
-        size = size + own_size
+        keys += own_keys
+        size += own_size
         if keys > WAVE_KEYS or size > WAVE_BYTES:
             return False
     return True
@@ -58,14 +61,15 @@ def waves(shares: Mapping[int, Share]) -> Iterator[dict[int, Share]]:
     keys = size = 0
     for shard, share in shares.items():
         own_keys, own_size = _load_of(share)
-        if wave and (keys + own_keys > WAVE_KEYS or size + own_size > WAVE_BYTES):
+        fits = keys + own_keys <= WAVE_KEYS and size + own_size <= WAVE_BYTES
+        if wave and not fits:
             yield wave
             wave = {}
             keys = 0
             size = 0
         wave[shard] = share
-        keys = keys + own_keys
-        size = size + own_size
+        keys += own_keys
+        size += own_size
     if wave:
         yield wave
 

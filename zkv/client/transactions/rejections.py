@@ -21,20 +21,23 @@ def error_of(share: Share, reply: OpResult, shard_map: ShardMap) -> ZkvError | N
     index, details = reply.value
     op = share.ops[index] if share.ops else steps.Op(operations.GET, "")  # a failed disk refuses any step
     namespace, own_key = split(op.key)  # as outside a transaction, errors omit the caller's own namespace
-    if op.op == operations.COLLECTION and op.operand == REQUIRED and reply.status == wire.UNMET:  # `binding_write`
+    is_call = op.op == operations.COLLECTION
+    is_unmet_call = is_call and reply.status == wire.UNMET
+    if is_unmet_call and op.operand == REQUIRED:  # `binding_write`
         if verb_of(op.value) != "stream.add":
             return None
         return UsageError(
             f"nothing was committed, because an explicit id for {short(user_key(own_key))} is lower than the id "
             "that the commit gives to an earlier entry: give ids to all entries of a transaction, or to none"
         )
-    if op.op == operations.COLLECTION and op.operand and reply.status == wire.UNMET:
+    if is_unmet_call and op.operand:
         return ConditionFailed(
             f"a call on {short(user_key(own_key))} has found no item, or its condition does not hold, so none of "
             "the operations was executed"
         )
-    if op.op == operations.COLLECTION or (reply.status == wire.TOO_LARGE and details is None):
-        call = wire.unpack(op.value) if op.op == operations.COLLECTION else ()
+    is_too_much_work = reply.status == wire.TOO_LARGE and details is None
+    if is_call or is_too_much_work:
+        call = wire.unpack(op.value) if is_call else ()
         return call_failure(reply, own_key, shard_map, call) or LockLost(
             "the transaction has not committed, because its job was already completed, released or taken again"
         )

@@ -33,7 +33,8 @@ from zkv.values.whole import ENCODED
 
 T = TypeVar("T")
 _KEEP_TTL: Final = (operations.PUT_VALUE, operations.PUT_KEEPING_TTL)
-_NO_SOURCE: Final = 0, ShardMap.empty()
+_NO_MAP: Final = ShardMap.empty()
+_NO_SOURCE: Final = 0, _NO_MAP
 
 # An operation is evaluated at the time 0, so that a new expiry is a time to live. These stand for what is not known.
 _UNFETCHED: Final = object()
@@ -94,25 +95,27 @@ class TransactionView:
         key = plan.key
         stored = self._stored(plan.key)
         if op in (operations.KIND, operations.TTL):  # the primary knows these without the value
-            steps = self._read_kind(key) if op == operations.KIND else self._read_ttl_ms(key, plan.operand or 0)
-            result = yield from steps
-            return plan.finish(OpResult(wire.OK, 0, result, 0), _NO_SOURCE[1])
+            if op == operations.KIND:
+                result = yield from self._read_kind(key)
+            else:
+                result = yield from self._read_ttl_ms(key, plan.operand or 0)
+            return plan.finish(OpResult(wire.OK, 0, result, 0), _NO_MAP)
         if op in operations.WRITES:
             self._check_writable(stored)
         if op in (operations.PUT_IF_VERSION, operations.PUT_KEEPING_TTL, operations.DELETE_IF_VERSION):
             self._commit_alone()
-        (value,) = (yield from self._read_values([key])) if needs_value(op) else (_UNFETCHED,)
+        value: Any = _UNFETCHED
+        if needs_value(op):
+            (value,) = yield from self._read_values([key])
         version = yield from self._read_version(key)
         if value is not _UNFETCHED:  # another task may have written the key during a wait for its version
             value = self._seen[stored]
         elif version == 0:
             value = None
-        outcome = operations.EVALUATIONS[op](
-            _UNCOMMITTED_VERSION if version is None else version,
-            value,
-            0 if value is None else _KEPT_EXPIRY,
-            operations.Arguments(plan.value, plan.operand or 0, plan.ttl_ms, self._footprint.most_bytes, 0),
-        )
+        seen_version = _UNCOMMITTED_VERSION if version is None else version
+        expires_ms = 0 if value is None else _KEPT_EXPIRY
+        arguments = operations.Arguments(plan.value, plan.operand or 0, plan.ttl_ms, self._footprint.most_bytes, 0)
+        outcome = operations.EVALUATIONS[op](seen_version, value, expires_ms, arguments)
         if outcome.status == wire.TOO_LARGE:
             if is_increment(op):
                 raise sum_too_large(user_key(key))
@@ -174,8 +177,12 @@ class TransactionView:
         """Decide whether `op` follows the last write to its key instead of replacing it. Once for a key suffices."""
         kept = self._kept_puts
         footprint = self._footprint
-        if kept is None or op.op != operations.DELETE or op.key in kept or footprint.reads.get(op.key):
+        if kept is None or op.op != operations.DELETE:
             return False
+        if op.key in kept:
+            return False
+        if footprint.reads.get(op.key):
+            return False  # the key exists, so the delete alone is a write that a WATCH notices
         if footprint.ops[self._written[op.key]].op != operations.DELETE:
             kept.add(op.key)
         return op.key in kept
@@ -191,7 +198,9 @@ class TransactionView:
         writes = VERBS[call[0]].effect != READS
         if self._evaluates_writes and VERBS[call[0]].kind != STREAM:  # only the commit assigns the id of an entry
             is_blind = False
-        op = Op(operations.COLLECTION, self._stored(key), wire.pack(call), 0, ttl_ms if writes else 0)
+        if not writes:
+            ttl_ms = 0
+        op = Op(operations.COLLECTION, self._stored(key), wire.pack(call), 0, ttl_ms)
         if writes:
             self._check_writable(op.key)
             if ENCODED.has_attributes:  # the primary evaluates the call before it is buffered
@@ -201,11 +210,15 @@ class TransactionView:
         with (yield from self._reserve_key(op.key)):
             while True:
                 before = self._write_counts[op.key]
-                result = None if is_blind else (yield from self._evaluate(key, op))
+                result = None
+                if not is_blind:
+                    result = yield from self._evaluate(key, op)
                 if before == self._write_counts[op.key]:  # otherwise another task has put or deleted the key
                     break
-            if writes and (write := binding_write(op, call, result)) is not None:
-                self._write(write, self._writes_to(key))
+            if writes:
+                write = binding_write(op, call, result)
+                if write is not None:
+                    self._write(write, self._writes_to(key))
         return result
 
     def _reserve_key(self, stored: StoredKey) -> Generator[Step, Any, AbstractContextManager[Any]]:
@@ -229,7 +242,9 @@ class TransactionView:
             raise UnassignedIds
         yield from self._before_read([op.key])
         result = yield from self._evaluate_pending(key, self._writes_to(key).rows, op)
-        return (yield from self._writes_to(key).evaluate(op)) if result is NOT_PENDING else result
+        if result is NOT_PENDING:
+            result = yield from self._writes_to(key).evaluate(op)
+        return result
 
     def _evaluate_pending(self, key: StoredKey, own: Sequence[Any], op: Op) -> Generator[Step, Any, Any]:
         if not self._pending.are_possible:
@@ -241,8 +256,10 @@ class TransactionView:
     def _take_pending_values(self, stored: Sequence[StoredKey]) -> Generator[Step, Any, list[StoredKey]]:
         """See the values that a commit group has given to these keys, and return the keys that must be fetched."""
         for name in stored:
-            is_unknown = name not in self._seen and name not in self._calls
-            if is_unknown and (value := self._pending.value(name)) is not NOT_PENDING:
+            if name in self._seen or name in self._calls:
+                continue
+            value = self._pending.value(name)
+            if value is not NOT_PENDING:
                 self._seen[name] = value
         rest = [name for name in stored if name not in self._seen]
         if rest:
@@ -290,9 +307,12 @@ class TransactionView:
             self._footprint.check_room(len(set(lacking).difference(self._footprint.reads)))
             names = list(lacking)
             for start in range(0, len(names), YIELD_OPS):
-                yield from self._before_read(portion := names[start : start + YIELD_OPS])
-                if self._pending.are_possible and not (portion := (yield from self._take_pending_values(portion))):
-                    continue
+                portion = names[start : start + YIELD_OPS]
+                yield from self._before_read(portion)
+                if self._pending.are_possible:
+                    portion = yield from self._take_pending_values(portion)
+                    if not portion:
+                        continue
                 found, shard_map = yield self._read_plan([lacking[name] for name in portion])
                 self._check_open()
                 for name, (version, value, source) in zip(portion, found, strict=True):
@@ -321,7 +341,8 @@ class TransactionView:
         if stored not in self._written:
             return reads[stored]
         yield from self._evaluate_headers([stored])
-        return 0 if stored in self._seen and self._seen[stored] is None else None  # only a TOUCH leaves it unseen
+        is_missing = stored in self._seen and self._seen[stored] is None  # only a TOUCH leaves it unseen
+        return 0 if is_missing else None
 
     def _read_versions(self, keys: Sequence[StoredKey]) -> Generator[Step, Any, list[int | None]]:
         """Return `_read_version` for each checked key, with one request to each node."""
@@ -344,13 +365,15 @@ class TransactionView:
                 self._footprint.add_read(name, version)
         versions = []
         for key in keys:
-            versions.append((yield from self._read_version(key)))  # noqa: PERF401 - a comprehension cannot yield
+            key_version = yield from self._read_version(key)
+            versions.append(key_version)
         return versions
 
     def _read_kind(self, key: StoredKey) -> Generator[Step, Any, int | None]:
         """Return what a KIND operation would for a checked key, after the buffered writes."""
         self._check_open()
-        yield from self._evaluate_headers([stored := self._stored(key)])
+        stored = self._stored(key)
+        yield from self._evaluate_headers([stored])
         if stored in self._seen:
             return operations.kind_of(self._seen[stored])
         return (yield from self._read_metadata(operations.KIND, key))
@@ -394,7 +417,8 @@ class TransactionView:
         self._check_open()
         result = cast("int | None", reply.value)
         self._sources.setdefault(stored, (reply.source, shard_map))
-        self._footprint.add_read(stored, 0 if result is None or result is False else reply.version)
+        is_missing = result is None or result is False
+        self._footprint.add_read(stored, 0 if is_missing else reply.version)
         if not self._footprint.reads[stored] and stored not in self._written:
             self._seen.setdefault(stored, None)  # a missing key has no value to fetch
         return result
@@ -480,7 +504,8 @@ def _finish_one(reply: OpResult, shard_map: ShardMap) -> tuple[list[tuple[int, A
 def _combined(earlier: Op, later: Op) -> Op:
     """Return a write that leaves the same entry as `later` after `earlier`. A TOUCH is only ever of an existing key."""
     # A flush must keep a key that the transaction has deleted and created again.
-    is_new = earlier.op == operations.DELETE or (earlier.op == operations.PUT and earlier.operand == INDEPENDENT)
+    was_created_again = earlier.op == operations.PUT and earlier.operand == INDEPENDENT
+    is_new = earlier.op == operations.DELETE or was_created_again
     operand = INDEPENDENT if is_new else 0
     if later.op == operations.TOUCH and earlier.op in (operations.PUT, *_KEEP_TTL):
         return Op(operations.PUT, later.key, earlier.value, operand, later.ttl_ms)

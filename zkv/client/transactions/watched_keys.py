@@ -75,6 +75,7 @@ def _observe_under(
     footprint: Footprint, attempt: TransactionAttempt, shard_map: ShardMap
 ) -> Generator[Step, Any, list[WatchedKey]]:
     shares = footprint.by_shard(len(shard_map.shards), footprint.ops)
+    replies = yield from attempt.read(shares)
     return [
         WatchedKey(
             step_op.key,
@@ -82,7 +83,7 @@ def _observe_under(
             None if found.value else _since(reply, shard_map, shard),
             shard_map.cluster,
         )
-        for shard, reply in (yield from attempt.read(shares)).items()
+        for shard, reply in replies.items()
         for step_op, found in zip(shares[shard].ops, step_replies(reply), strict=True)
     ]
 
@@ -90,7 +91,9 @@ def _observe_under(
 def _since(reply: OpResult, shard_map: ShardMap, shard: int) -> int:
     """Return the position in a reply. An unwritten shard reports 0, which is before the start of its history."""
     created = shard_map.shards[shard].created_epoch
-    return reply.version or (created << wire.COUNTER_BITS if created > 1 else 0)
+    if reply.version:
+        return reply.version
+    return created << wire.COUNTER_BITS if created > 1 else 0
 
 
 def check_cluster(watched: WatchedKeys, left_s: Callable[[], float]) -> Generator[Step, Any, None]:
@@ -107,7 +110,8 @@ def check_versions(watched: WatchedKeys, manager: str, timeout_s: float) -> Many
         if call.failures:
             raise call_error(call, manager)
         for read, version, exists in zip(watched.values(), *call.columns()[:2], strict=True):
-            if read.version != (version if exists else 0):
+            present_version = version if exists else 0
+            if read.version != present_version:
                 raise WatchedKeyChanged(changed=read.key)
 
     return Many(operations.EXISTS, list(watched), finish, timeout_s=timeout_s, stored=True)
@@ -123,7 +127,10 @@ def check_events(
         present: OpResult = yield ask(wire.NOW, left_s())
         while token != present.version:
             page: OpResult = yield ask(token, left_s())
-            if page.status or (page.value and key in page.value[2]):  # a status means that events are lost
+            if page.status:  # events are lost
+                raise WatchedKeyChanged(changed=key)
+            written_keys = page.value[2] if page.value else ()
+            if key in written_keys:
                 raise WatchedKeyChanged(changed=key)
             token = min(page.version, present.version)
 

@@ -45,7 +45,8 @@ class GroupCommitter:
             try:
                 yield from group.sealed.wait(self._seal_ms)
                 self._shared.groups.seal(group)
-                self._deliver((yield from self._commit(shards)))
+                replies = yield from self._commit(shards)
+                self._deliver(replies)
             except Conflict:
                 self._fail(None)
             except ZkvError as error:
@@ -68,7 +69,8 @@ class GroupCommitter:
         whole = Footprint()
         for member in group.members:
             whole.ops += _marked_ops(member, group.reads)
-            whole.needs_versions |= member.footprint.needs_versions
+            if member.footprint.needs_versions:
+                whole.needs_versions = True
             for key, version in member.reads.items():
                 whole.add_read(key, version)
         if whole.is_stale or group.is_abandoned:
@@ -78,7 +80,8 @@ class GroupCommitter:
         yield from attempt.drop_lost_locks(self._new_id)
         try:
             # The home's keys are free first, and most members depend on its node anyway.
-            prepared = yield from attempt.prepare(shares, max(shares, key=lambda shard: len(shares[shard].ops)))
+            home = max(shares, key=lambda shard: len(shares[shard].ops))
+            prepared = yield from attempt.prepare(shares, home)
         except Conflict:
             for shard in shares.keys() & attempt.contended:
                 self._shared.hot_keys.add(shares[shard].keys)
@@ -108,7 +111,8 @@ class GroupCommitter:
             if place is None or first <= place < first + len(member.ops):
                 member.error = error
             first += len(member.ops)
-            member.is_bound &= error is not None and error.outcome_unknown
+            if error is None or not error.outcome_unknown:  # the group has certainly not committed
+                member.is_bound = False
 
     def _left_s(self) -> float:
         """Return the timeout of the next step. Raises `Conflict` if it must not be sent."""

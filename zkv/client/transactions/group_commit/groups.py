@@ -122,7 +122,8 @@ class CommitGroup:
         was_intact = self.is_intact
         self.is_intact = False
         for other in others:
-            was_intact &= not other.is_abandoned
+            if other.is_abandoned:
+                was_intact = False
             members = other.members
             other.is_intact = False
             other.members = []
@@ -198,12 +199,16 @@ class CommitGroups:
                     first, *others = sorted(groups, key=lambda group: not group.has_locks)
                     first.add(member, others)
                     first.idle_from_ms = self._clock()
-            elif may_open and len(in_progress := self._in_progress()) < MAX_GROUPS:
-                group = CommitGroup(self._clock, has_locks=has_locks)
-                group.add(member, ())
-                self.recent = (*in_progress, group)
-                return group
-            return None
+                return None
+            if not may_open:
+                return None
+            in_progress = self._in_progress()
+            if len(in_progress) >= MAX_GROUPS:
+                return None
+            group = CommitGroup(self._clock, has_locks=has_locks)
+            group.add(member, ())
+            self.recent = (*in_progress, group)
+            return group
 
     def leave(self, member: Member) -> bool:
         """Keep a member from being committed, unless it is bound. Return whether it is certainly not committed."""
@@ -247,8 +252,12 @@ def written_keys(ops: Sequence[Op]) -> list[StoredKey]:
 def _follows(member: Member, pending: Sequence[PendingRead], groups: Sequence[CommitGroup]) -> bool:
     """Return whether a run has seen the state that `groups` leave. Add the bases of `pending` to its reads."""
     for writes, length, base in pending:
-        if length != len(writes.ops) or (base is not None and member.reads.setdefault(writes.key, base) != base):
-            return False
+        if length != len(writes.ops):
+            return False  # a further member has written the key since
+        if base is not None:
+            first_version = member.reads.setdefault(writes.key, base)
+            if first_version != base:
+                return False  # the run has seen two versions of the stored key
     return all(
         group.writes.keys().isdisjoint(member.footprint.reads) and _agree(member.reads, group.reads) for group in groups
     )
@@ -262,9 +271,12 @@ def _can_merge(groups: Sequence[CommitGroup]) -> bool:
     """Return whether groups are open, and can become one. Locks cannot pass from one transaction id to another."""
     if any(group.sealed.is_set for group in groups):
         return False
-    return len(groups) == 1 or (
-        sum(group.has_locks for group in groups) <= 1
-        and sum(len(group.members) for group in groups) < MAX_MEMBERS
-        and sum(group.work for group in groups) < MAX_WORK
-        and sum(group.size for group in groups) < MAX_BYTES
-    )
+    if len(groups) == 1:
+        return True
+    if sum(group.has_locks for group in groups) > 1:
+        return False
+    if sum(len(group.members) for group in groups) >= MAX_MEMBERS:
+        return False
+    if sum(group.work for group in groups) >= MAX_WORK:
+        return False
+    return sum(group.size for group in groups) < MAX_BYTES

@@ -52,9 +52,13 @@ class Membership:
         self._attempt.check_process()
         for _ in range(2):  # if the present groups cannot take it, it may open the next one
             pending.settle()
-            member = self._new_member(footprint, ops, 1000 * left_s()) if ops or pending.reads else None
-            if member is not None and (replies := (yield from self._commit_as(member, pending))) is not None:
-                return replies
+            member = None
+            if ops or pending.reads:
+                member = self._new_member(footprint, ops, 1000 * left_s())
+            if member is not None:
+                replies = yield from self._commit_as(member, pending)
+                if replies is not None:
+                    return replies
             groups = [read.writes.group for read in pending.reads]
             if ops and self._contender.ticket.has_turn and not self._attempt.has_locks:
                 groups += self._shared.groups.conflicting(footprint.keys, written_keys(ops))
@@ -69,8 +73,12 @@ class Membership:
     def _new_member(self, footprint: Footprint, ops: Sequence[Op], left_ms: float) -> Member | None:
         shared = self._shared
         contender = self._contender
-        if not (contender.may_join and fits_group(footprint)) or footprint.ranges or footprint.is_stale:
+        if not contender.may_join or not fits_group(footprint):
             return None
+        if footprint.ranges:
+            return None  # a group validates only the versions of keys
+        if footprint.is_stale:
+            return None  # it cannot commit at all
         if left_ms < MIN_LEFT_MS or any(map(shared.is_silent, footprint.shares(contender.shards))):
             return None
         prepare_ms = min(left_ms / 2, LAPSE_MS + PREPARE_ROUND_TRIPS * shared.round_trip_bound_ms())
@@ -95,7 +103,8 @@ class Membership:
             new = groups.join(member, pending.reads, may_open=may_open, has_locks=attempt.has_locks)
             if new:
                 committer = GroupCommitter(new, shared, attempt, self._new_id)
-                if not (yield Detach(committer.run(self._contender.shards))):
+                has_started = yield Detach(committer.run(self._contender.shards))
+                if not has_started:
                     self._contender.may_join = False
                     groups.leave(member)
             group = member.group
@@ -121,5 +130,6 @@ class Membership:
         if member.is_bound and not only_read(member.ops):
             text = "no reply came in time to the commit of the transaction: see `zkv status`, or raise timeout_s"
             raise copy(member.error) or TimedOut(text, outcome_unknown=True)
-        self._contender.may_join &= member.error is None
+        if member.error is not None:  # it may have caused the error, so it must now commit alone
+            self._contender.may_join = False
         raise Rerun

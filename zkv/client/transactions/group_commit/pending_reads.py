@@ -66,7 +66,8 @@ class PendingReads:
         `key` is the key of `op` without its namespace. The members pass a draft on, so each sends only the new writes.
         """
         writes = self._open_writes(op.key)
-        if writes is not None and all(map(is_predictable, earlier := writes.ops[:])):
+        earlier = [] if writes is None else writes.ops[:]
+        if writes is not None and all(map(is_predictable, earlier)):
             rows = [*map(_row, earlier), *own]
             name, drafted = _take_draft(writes, rows) or (new_id(), 0)
             value = wire.pack((name, drafted, [*rows[drafted:], _row(op)]))
@@ -83,7 +84,9 @@ class PendingReads:
     def without_pending(self, keys: list[StoredKey]) -> list[StoredKey]:
         """Return the keys for which the run need not consider a group."""
         groups = self._groups.conflicting(keys, ()) if self.are_possible else []
-        return [key for key in keys if not any(key in group.writes for group in groups)] if groups else keys
+        if not groups:
+            return keys
+        return [key for key in keys if not any(key in group.writes for group in groups)]
 
     def await_commits(self, keys: Sequence[StoredKey]) -> Procedure[None]:
         """Wait for the groups that write these keys, so that a read at the primary will not be stale."""
@@ -144,4 +147,5 @@ def _take_draft(writes: PendingWrites, rows: list[Any]) -> tuple[bytes, int] | N
 
 def _row(op: Op) -> tuple[int, Any, int]:
     """Return an operation as it is evaluated. The condition of PUT_KEEPING_TTL is left to the commit."""
-    return operations.PUT_VALUE if op.op == operations.PUT_KEEPING_TTL else op.op, op.value, op.ttl_ms
+    code = operations.PUT_VALUE if op.op == operations.PUT_KEEPING_TTL else op.op
+    return code, op.value, op.ttl_ms
