@@ -95,7 +95,9 @@ class CollectionOperations:
 
     def _call_of(self, verb: str, *arguments: Any) -> Sequence[Any]:
         """Return a call. A verb with a dot has a prefix of its own."""
-        return verb if "." in verb else f"{self._PREFIX}.{verb}", *arguments
+        if "." not in verb:
+            verb = f"{self._PREFIX}.{verb}"
+        return verb, *arguments
 
     def _plan(self, verb: str, *arguments: Any, convert: Callable[[Any], Any] | None = None) -> Plan[Any]:
         """Return the plan of an operation that is one call. For a client, it is faster than a procedure."""
@@ -113,7 +115,9 @@ class CollectionOperations:
         return (f"{self._PREFIX}.length",)
 
     def _parts(self, items: Sequence[T], most: int | None = None) -> Iterable[Sequence[T]]:
-        return parts_of(items, most) if items or not self._ttl_ms else (items,)
+        if not items and self._ttl_ms:  # one call without items still sets the TTL
+            return (items,)
+        return parts_of(items, most)
 
     def _call_in_parts(
         self, verb: str, items: Sequence[Any], *arguments: Any, is_blind: bool = False, most: int | None = None
@@ -122,7 +126,10 @@ class CollectionOperations:
         results: list[Any] = []
         for part in self._parts(items, most):
             call = self._call(verb, part, *arguments, is_blind=is_blind)
-            results.append((yield from self._continuing(call) if results else call))
+            if results:
+                call = self._continuing(call)
+            result = yield from call
+            results.append(result)
         return results
 
     def _continuing(self, call: Procedure[T]) -> Procedure[T]:
@@ -147,9 +154,14 @@ class CollectionOperations:
     def _pop_within(self, timeout_s: Duration | None, pop: Callable[[], Procedure[T]]) -> Procedure[T]:
         """Repeat a pop until it removes something, or `timeout_s` has passed."""
         until_s = now_s() + checked_wait_s(timeout_s)
-        while (found := (yield from pop())) in _NOTHING and (left_s := until_s - now_s()) > 0:
+        while True:
+            found = yield from pop()
+            if found not in _NOTHING:
+                return found
+            left_s = until_s - now_s()
+            if left_s <= 0:
+                return found
             yield from self._owner._wait_for([Item(self._key)], left_s)
-        return found
 
     def _decode_popped(self, found: Any, decode: Callable[[Any], Any] | None = None) -> Any:
         """Decode what a call has removed. If that fails, the error holds it, as after `getset`."""
@@ -206,7 +218,8 @@ def parts_of(items: Sequence[T], most: int | None = None) -> Iterator[Sequence[T
     start = size = 0
     for end, item in enumerate(items):
         length = sum(map(_size, item)) if isinstance(item, tuple) and type(item) is not ExtType else _size(item)
-        if end > start and (end - start == most or size + length > PAGE_BYTES):
+        is_full = end - start == most or size + length > PAGE_BYTES
+        if end > start and is_full:
             yield items[start:end]
             start = end
             size = 0
@@ -216,4 +229,6 @@ def parts_of(items: Sequence[T], most: int | None = None) -> Iterator[Sequence[T
 
 
 def _size(item: Any) -> int:
-    return len(item.data) if type(item) is ExtType else len(item) if isinstance(item, str | bytes) else 0
+    if type(item) is ExtType:
+        return len(item.data)
+    return len(item) if isinstance(item, str | bytes) else 0

@@ -153,10 +153,12 @@ class DequeOperations(CollectionOperations, Generic[V]):
             more: list[Any] = yield from self._all_of(wanted, rest)
             return values + more
         at = self._checked(index)
-        for value in (yield from self._call("page", at, at + 1 or None, 1, is_required=True))[0]:
-            item: V = self._codec.decode(value)
-            return item
-        raise IndexError(f"the deque {short(self.name)} has no index {at}")
+        stop = None if at == -1 else at + 1
+        found, _ = yield from self._call("page", at, stop, 1, is_required=True)
+        if not found:
+            raise IndexError(f"the deque {short(self.name)} has no index {at}")
+        item: V = self._codec.decode(found[0])
+        return item
 
     @operation
     def put(self, index: int, value: V) -> Generator[Step, Any, None]:
@@ -220,7 +222,8 @@ class DequeOperations(CollectionOperations, Generic[V]):
         >>> kv.deque("recent").extend("abca"), kv.deque("recent").discard("a")
         (4, 2)
         """
-        return self._remove(value, None if n is None else checked_count(n, "n"), bool(reverse))
+        most = None if n is None else checked_count(n, "n")
+        return self._remove(value, most, bool(reverse))
 
     @operation
     def trim(self, start: int | None = None, stop: int | None = None) -> Generator[Step, Any, int]:
@@ -248,7 +251,8 @@ class DequeOperations(CollectionOperations, Generic[V]):
     def _end_page(self, most: int, *, left: bool) -> Generator[Step, Any, list[Any]]:
         """Return one page of up to `most` items at one end, the outermost first."""
         wanted = (None, most, 1) if left else (None, -most - 1, -1)
-        return self._decoded((yield from self._call("page", *wanted))[0])
+        values, _ = yield from self._call("page", *wanted)
+        return self._decoded(values)
 
     @operation
     def _undo_pop(self, values: list[Any], *, left: bool) -> Generator[Step, Any, None]:
@@ -293,8 +297,11 @@ class DequeOperations(CollectionOperations, Generic[V]):
         encoded = self._codec.encode(value)
         total, rest = yield from self._call("remove", encoded, most, reverse, None, is_required=is_required)
         while rest is not None:
-            call = self._call("remove", encoded, most and most - total, reverse, rest)
-            removed, rest = yield from self._continuing(call) if total else call
+            remaining = most - total if most else most
+            call = self._call("remove", encoded, remaining, reverse, rest)
+            if total:
+                call = self._continuing(call)
+            removed, rest = yield from call
             total += removed
         return int(total)
 
@@ -331,7 +338,9 @@ class DequeOperations(CollectionOperations, Generic[V]):
         """
         if rest is None:
             values, rest = yield from self._first_page(wanted)
-            left = 0 if rest is None else (yield from self._call("length"))
+            left = 0
+            if rest is not None:
+                left = yield from self._call("length")
         elif left > 0:
             values, rest = yield from self._scan(wanted, rest)
         else:

@@ -32,8 +32,10 @@ def checked_number(number: Any, name: str, *, finite: bool) -> float:
     elif isinstance(number, (int, Integral)):  # the check for an abstract class is slow
         if -(2**63) <= int(number) < 2**64:
             return int(number)
-    elif isinstance(number, Real) and (isfinite(number) if finite else not isnan(number)):
-        return float(number)
+    elif isinstance(number, Real):
+        is_allowed = isfinite(number) if finite else not isnan(number)
+        if is_allowed:
+            return float(number)
     kind = "a finite float" if finite else "a float other than NaN"
     raise UsageError(f"{name} must be a 64-bit int or {kind}, not {short(number)}")
 

@@ -62,8 +62,10 @@ class HashOperations(CollectionOperations, Generic[E, V]):
         (True, False)
         """
         item = _field(field), self._codec.encode(value)
-        call = self._call("add", *item, is_required=True) if if_absent else self._call("update", [item], is_blind=True)
-        new = yield from call
+        if if_absent:
+            new = yield from self._call("add", *item, is_required=True)
+        else:
+            new = yield from self._call("update", [item], is_blind=True)
         return None if new is None else bool(new)
 
     @operation
@@ -175,9 +177,12 @@ class HashOperations(CollectionOperations, Generic[E, V]):
         >>> kv.hash("user:1").page()
         ({}, None)
         """
-        packed, values, has_more = yield from self._call("page", b"" if after is None else _field(after), True)
+        cursor = b"" if after is None else _field(after)
+        packed, values, has_more = yield from self._call("page", cursor, True)
         fields = list(map(unpacked_element, packed))
-        return dict(zip(fields, self._codec.decode_column(values, None), strict=True)), fields[-1] if has_more else None
+        page = dict(zip(fields, self._codec.decode_column(values, None), strict=True))
+        position = fields[-1] if has_more else None
+        return page, position
 
     def _put_back(self, found: tuple[bytes, Any]) -> Procedure[Any]:
         return self._call_to_put_back("setdefault", *found)

@@ -90,7 +90,10 @@ class Loop:
             if self._rest is None and self._version in (None, version):
                 self._version = version
                 self._has_more = bool(has_more)
-                (_UNFINISHED.add if has_more else _UNFINISHED.discard)(self)
+                if has_more:
+                    _UNFINISHED.add(self)
+                else:
+                    _UNFINISHED.discard(self)
                 return self._visit(items)
         self._has_more = False
         return self._unvisited((yield from self.finish_reading()))
@@ -120,7 +123,8 @@ class Loop:
 
     def _visit(self, items: list[bytes]) -> list[Any]:
         """Advance beyond a page, and return its names."""
-        self._cursor = items[-1] if items else self._cursor
+        if items:
+            self._cursor = items[-1]
         return list(map(unpacked_element, items))
 
     def _read_rest(self) -> Procedure[list[Any]]:
@@ -147,10 +151,12 @@ class ScoreLoop(Loop):
         self._visited: set[Any] = set()
 
     def _page_arguments(self) -> Sequence[Any]:
-        return Selection(low=self._cursor and self._cursor + b"\0").arguments
+        low = self._cursor + b"\0" if self._cursor else b""
+        return Selection(low=low).arguments
 
     def _visit(self, items: list[bytes]) -> list[Any]:
-        self._cursor = items[-1] if items else self._cursor
+        if items:
+            self._cursor = items[-1]
         members = [member for _, member in map(unpack_elements, items)]
         self._visited.update(members)
         return members

@@ -39,16 +39,20 @@ class QueuedCollection(CollectionOperations, Queueing):
 
     def _call(self, verb: str, *arguments: Any, is_blind: bool = False, is_required: bool = False) -> Procedure[Any]:
         call = self._call_of(verb, *arguments)
-        return (
-            yield One(
-                operations.COLLECTION,
-                self._key,
-                lambda reply, shard_map: result_of(reply, self._key, shard_map, call),
-                value=wire.pack(call),
-                operand=ALONE | (REQUIRED if is_required and self._pipeline._is_atomic else 0),
-                ttl_ms=0 if VERBS[call[0]].effect == READS else self._ttl_ms,
-            )
+        value = wire.pack(call)
+        operand = ALONE
+        if is_required and self._pipeline._is_atomic:
+            operand |= REQUIRED
+        ttl_ms = 0 if VERBS[call[0]].effect == READS else self._ttl_ms
+        plan = One(
+            operations.COLLECTION,
+            self._key,
+            lambda reply, shard_map: result_of(reply, self._key, shard_map, call),
+            value=value,
+            operand=operand,
+            ttl_ms=ttl_ms,
         )
+        return (yield plan)
 
     def _parts(self, items: Sequence[T], most: int | None = None) -> Iterable[Sequence[T]]:
         if _is_one_part(items, most):

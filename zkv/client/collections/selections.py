@@ -40,7 +40,12 @@ class Selection(NamedTuple):
         By member, an open slice stays open. It then has every member that stays, however many others are added.
         """
         last = place[NUMBER_BYTES:] if self.is_by_member else place
-        low, high = (self.low, last) if self.reverse else (last + b"\0", self.high)
+        if self.reverse:
+            low = self.low
+            high = last
+        else:
+            low = last + b"\0"
+            high = self.high
         stop = None if self.is_by_member and self.stop is None else remaining
         return self._replace(low=low, high=high, start=0, stop=stop)
 
@@ -67,6 +72,12 @@ def by_member(low: Element | None, high: Element | None, exclude_low: bool, excl
 
 def _between(low: bytes | None, high: bytes | None, exclude_low: bool, exclude_high: bool) -> Selection:
     """Select between two packed elements. With `END` appended, each lies above all that begins with it."""
-    return Selection(
-        b"" if low is None else low + END * bool(exclude_low), END if high is None else high + END * (not exclude_high)
-    )
+    if low is None:
+        low = b""
+    elif exclude_low:
+        low += END
+    if high is None:
+        high = END
+    elif not exclude_high:
+        high += END
+    return Selection(low, high)

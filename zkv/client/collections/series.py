@@ -54,7 +54,7 @@ class _Series:
         rows = list[Any]()
         size = 0
         for plan in map(self._plans.__getitem__, islice(self.places, self._length)):
-            size = size + size_on_wire(plan.value)
+            size += size_on_wire(plan.value)
             if size > PAGE_BYTES and rows:
                 break
             rows.append((plan.op, plan.value, plan.operand or 0, plan.ttl_ms))
@@ -71,7 +71,8 @@ class _Series:
         elif self._plans[self.places[0]].op == operations.COLLECTION:  # the first operation has failed
             replies = [reply]
         else:
-            replies = [reply._replace(value=reply.value[1])]
+            _, details = reply.value
+            replies = [reply._replace(value=details)]
         self._replies.update((self.places.popleft(), executed) for executed in replies)
         self._length = min(2 * len(replies), SERIES_OPS)
 

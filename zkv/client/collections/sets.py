@@ -131,9 +131,11 @@ class SetOperations(CollectionOperations, Generic[E]):
         >>> kv.set("tags").page()
         ([], None)
         """
-        packed, has_more = yield from self._call("page", b"" if after is None else _member(after))
+        cursor = b"" if after is None else _member(after)
+        packed, has_more = yield from self._call("page", cursor)
         members = list(map(unpacked_element, packed))
-        return members, members[-1] if has_more else None
+        position = members[-1] if has_more else None
+        return members, position
 
     @operation
     def _pop_random(self, most: int) -> Generator[Step, Any, list[E]]:
@@ -228,7 +230,9 @@ class Set(SetOperations[E], Blocking, MutableSet[E]):  # type: ignore[misc]  # i
 
     def _intersection(self, other: Iterable[Any]) -> set[Any]:
         other = _searchable(other)
-        return _found_in(other, self.copy()) if self._is_smaller(other) else self._among(other)
+        if self._is_smaller(other):
+            return _found_in(other, self.copy())
+        return self._among(other)
 
     def isdisjoint(self, other: Iterable[Any]) -> bool:
         """Return True if no member of `other` is in the set."""
@@ -256,7 +260,9 @@ class Set(SetOperations[E], Blocking, MutableSet[E]):  # type: ignore[misc]  # i
         if not isinstance(other, Iterable):
             return NotImplemented
         members = self.copy()
-        return members - _found_in(other, members) if _is_stored(other) else members.difference(other)
+        if _is_stored(other):
+            return members - _found_in(other, members)
+        return members.difference(other)
 
     def __rsub__(self, other: Iterable[Any]) -> set[Any]:
         if not isinstance(other, Iterable):
@@ -270,8 +276,10 @@ class Set(SetOperations[E], Blocking, MutableSet[E]):  # type: ignore[misc]  # i
 
     def __isub__(self, other: Iterable[Any]) -> Self:
         other = _searchable(other)
-        is_smaller = self._is_smaller(other)
-        self.discard(*(_found_in(other, self.copy()) if is_smaller else filter(_can_be_member, other)))
+        if self._is_smaller(other):
+            self.discard(*_found_in(other, self.copy()))
+        else:
+            self.discard(*filter(_can_be_member, other))
         return self
 
     def __iand__(self, other: Iterable[Any]) -> Self:

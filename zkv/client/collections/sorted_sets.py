@@ -35,7 +35,10 @@ def _scored(places: list[bytes]) -> list[Scored]:
 
 
 def _conditions(if_absent: bool, if_present: bool, if_greater: bool, if_less: bool) -> int:
-    if (if_absent and (if_present or if_greater or if_less)) or (if_greater and if_less):
+    concerns_existing = if_present or if_greater or if_less
+    contradicts_absence = if_absent and concerns_existing
+    contradicts_order = if_greater and if_less
+    if contradicts_absence or contradicts_order:
         raise UsageError("cannot combine if_absent with another condition, or if_greater with if_less")
     flags = {IF_ABSENT: if_absent, IF_PRESENT: if_present, IF_GREATER: if_greater, IF_LESS: if_less}
     return sum(bit for bit, is_set in flags.items() if is_set)
@@ -99,7 +102,9 @@ class SortedSetOperations(CollectionOperations, Generic[E]):
         conditions = _conditions(if_absent, if_present, if_greater, if_less)
         if conditions or count_changed:
             counts = yield from self._call_in_parts("add", items, conditions, most=SCORED_ITEMS)
-            return sum(new + moved * bool(count_changed) for new, moved, _ in counts)
+            if count_changed:
+                return sum(new + moved for new, moved, _ in counts)
+            return sum(new for new, _, _ in counts)
         return total_of((yield from self._call_in_parts("update", items, is_blind=True)))
 
     @operation
@@ -253,7 +258,8 @@ class SortedSetOperations(CollectionOperations, Generic[E]):
         >>> kv.sorted_set("scores").count(high=0)
         0
         """
-        return self._plan("count", *by_score(low, high, exclude_low, exclude_high)[:2])
+        selection = by_score(low, high, exclude_low, exclude_high)
+        return self._plan("count", selection.low, selection.high)
 
     @operation
     def count_by_member(
@@ -264,7 +270,8 @@ class SortedSetOperations(CollectionOperations, Generic[E]):
         >>> kv.sorted_set("scores").count_by_member("a", "c")
         0
         """
-        return self._plan("count_members", *by_member(low, high, exclude_low, exclude_high)[:2])
+        selection = by_member(low, high, exclude_low, exclude_high)
+        return self._plan("count_members", selection.low, selection.high)
 
     @operation
     def remove_by_rank(
@@ -363,7 +370,8 @@ class SortedSetOperations(CollectionOperations, Generic[E]):
         most = 2 * (total + remaining)
         is_repeatable = selection.is_repeatable
         while remaining and not (is_repeatable and total >= most):
-            selection = selection if is_repeatable else selection.after(place, remaining)
+            if not is_repeatable:
+                selection = selection.after(place, remaining)
             removed, place, remaining = yield from self._continuing(self._call(verb, *selection.arguments))
             total += removed
         return int(total)

@@ -90,7 +90,8 @@ class ItemPages:
             page = StreamPage(*self._call("stream.read", ZERO_ID, None, most, False))
             return list(zip(page.ids, page.values, strict=True))
         items, cursor = self._page(None, most)
-        for _ in range(3 * (self._kind == QUEUE)):
+        further_pages = 3 if self._kind == QUEUE else 0
+        for _ in range(further_pages):
             if cursor is not None and len(items) < most:
                 more, cursor = self._page(cursor, most)
                 items += more
@@ -99,7 +100,8 @@ class ItemPages:
     def _first_page(self) -> _Page:
         """Return the first page. If more follow, start again in an order in which no change moves an item."""
         page = self._page(None, None)
-        if page[1] is None or self._kind not in (DEQUE, SORTED_SET):
+        _, cursor = page
+        if cursor is None or self._kind not in (DEQUE, SORTED_SET):
             return page
         version = self._version
         self._version = None
@@ -114,10 +116,12 @@ class ItemPages:
     def _page(self, cursor: Any, stop: int | None) -> _Page:
         if self._kind == HASH:
             fields, values, has_more = self._call("hash.page", cursor or b"", True)
-            return list(zip(fields, values, strict=True)), fields[-1] if has_more else None
+            cursor = fields[-1] if has_more else None
+            return list(zip(fields, values, strict=True)), cursor
         if self._kind == SET:
             members, has_more = self._call("set.page", cursor or b"")
-            return [(member, True) for member in members], members[-1] if has_more else None
+            cursor = members[-1] if has_more else None
+            return [(member, True) for member in members], cursor
         if self._kind == DEQUE:
             call = ("deque.scan", None, stop, 1, cursor) if self._is_stable else ("deque.page", cursor, stop, 1)
             values, cursor = self._call(*call)
@@ -126,7 +130,8 @@ class ItemPages:
             verb, skipped = ("sorted.members", NUMBER_BYTES) if self._is_stable else ("sorted.page", 0)
             places, remaining = self._call(verb, cursor or b"", END, None, stop, False)
             items = [(place[NUMBER_BYTES:], unpack_elements(place[:NUMBER_BYTES])[0]) for place in places]
-            return items, places[-1][skipped:] + b"\0" if remaining else None
+            cursor = places[-1][skipped:] + b"\0" if remaining else None
+            return items, cursor
         jobs, cursor = self._job_page(cursor or QUEUE_START)
         return [tuple(job if job[-1] else job[:JOB_LENGTH]) for job in jobs], cursor
 
@@ -151,7 +156,8 @@ class ItemPages:
     def _call(self, *call: Any) -> Any:
         def finish(done: Call, shard_map: ShardMap) -> Any:
             (reply,) = replies_of(done, self._kv.manager)
-            self.has_changed |= self._version not in (None, reply.version)
+            if self._version not in (None, reply.version):
+                self.has_changed = True
             self._version = reply.version
             return result_of(reply, self._key, shard_map)
 
@@ -164,4 +170,6 @@ def replies_of(call: Call, manager: str) -> list[OpResult]:
     if call.failures:
         raise call_error(call, manager)
     rows = zip(*call.columns(), strict=True)
-    return [OpResult(version=row[0], value=row[1], status=row[2], source=row[3]) for row in rows]
+    return [
+        OpResult(version=version, value=value, status=status, source=source) for version, value, status, source in rows
+    ]
