@@ -88,7 +88,7 @@ def rule_56_waits_outlast_a_revoke(patch: Patch) -> None:
 @user_mutation
 def rule_56_dumps_of_users_block_for_ever(patch: Patch) -> None:
     """A user who may only read holds up transactions for as long as it renews the barrier of a dump."""
-    patch.edit(DumpBarrier, "blocks_new_transactions", "now_ms < self._user_period_ms + USER_BLOCK_MS and ", "")
+    patch.set(DumpBarrier, "_may_users_block", lambda self: True)
 
 
 @user_mutation

@@ -2,27 +2,38 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Any
+
 from zkv.client.collections import series
+from zkv.client.collections.calls import step_replies
 from zkv.client.streams import losses
 from zkv.client.transactions.view import TransactionView
+from zkv.core.client.calls import OpResult
 from zkv.core.node.collections import deques, job_lines, queues, stream_ends, streams
 from zkv.core.node.collections.collection import Collection
+from zkv.core.node.entries import Entry
+from zkv.core.node.execution import staging, step_executor
 from zkv.core.node.execution.collection_executor import CollectionExecutor
-from zkv.core.node.execution.drafts import Drafts
+from zkv.core.node.execution.drafts import Draft, Drafts, Owner
 from zkv.core.node.execution.joined_calls import JoinedCalls
-from zkv.core.node.execution.staging import Staging
-from zkv.core.node.execution.step_executor import StepExecutor
+from zkv.core.node.execution.staging import Failed, Staging
 from zkv.core.node.execution.trimmer import StreamTrimmer
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.memory.garbage import GarbageCollector
 from zkv.core.node.storage import registry
 from zkv.core.node.storage.followed_streams import FollowedStreams
-from zkv.core.node.storage.locks import Locks
+from zkv.core.node.storage.locks import Key, Locks
 from zkv.core.node.storage.registry import Registry
 from zkv.core.node.storage.sessions import Sessions
 from zkv.core.node.storage.storage import Storage
 from zkv.core.node.storage.wal_records import Entries
+from zkv.core.operations import Outcome
+from zkv.core.protocol import wire
+from zkv.core.protocol.collections import POPS, VERBS, Header, Verb, header_of
+from zkv.core.protocol.steps import SERIES_OPS, Op
 from zkv.core.protocol.streams import ZERO_ID
+from zkv.errors import ZkvError
 from zkv.sim.mutations.catalog import transaction_mutation
 from zkv.sim.mutations.patch import Patch
 
@@ -30,7 +41,15 @@ from zkv.sim.mutations.patch import Patch
 @transaction_mutation
 def rule_50_unchanged_header_not_written(patch: Patch) -> None:
     """A call that keeps the length of its collection does not write the header."""
-    patch.edit(Staging, "_call", "changes=True, value=", "changes=collection.header != header, value=")
+    former = Staging._call
+
+    def call(self: Staging, step_op: Op, entry: Entry) -> Outcome:
+        outcome = former(self, step_op, entry)
+        if outcome.value is None or self._called is None:
+            return outcome
+        return outcome._replace(changes=self._called.header != header_of(entry[1]))
+
+    patch.set(Staging, "_call", call)
 
 
 @transaction_mutation
@@ -44,13 +63,29 @@ def rule_50_calls_ignore_locks(patch: Patch) -> None:
 @transaction_mutation
 def rule_50_empty_pop_reported_as_done(patch: Patch) -> None:
     """A call that changes nothing has the status OK, which a client accepts from an old attempt."""
-    patch.edit(CollectionExecutor, "_stage_and_apply", "raise Failed(wire.UNMET, packed)", "return packed")
+    former = CollectionExecutor._stage_and_apply
+
+    def stage_and_apply(*arguments: Any) -> Any:
+        try:
+            return former(*arguments)
+        except Failed as failure:
+            if failure.status == wire.UNMET and isinstance(failure.result, bytes):
+                return failure.result
+            raise
+
+    patch.set(CollectionExecutor, "_stage_and_apply", stage_and_apply)
 
 
 @transaction_mutation
 def rule_50_call_acknowledged_early(patch: Patch) -> None:
     """The reply to a call does not wait for the commit of its shard."""
-    patch.edit(CollectionExecutor, "execute", "in reply.result_shards()", "in ()")
+    former = CollectionExecutor.execute
+
+    def execute(*arguments: Any) -> dict[Any, int]:
+        former(*arguments)
+        return {}
+
+    patch.set(CollectionExecutor, "execute", execute)
 
 
 @transaction_mutation
@@ -68,26 +103,59 @@ def rule_50_concurrent_calls_not_ordered(patch: Patch) -> None:
 @transaction_mutation
 def rule_50_draft_outlives_its_header(patch: Patch) -> None:
     """A draft is used although its collection has changed."""
-    patch.edit(Drafts, "take", " if draft.base == base else None", "")
+    former = Drafts.take
+
+    def take(self: Drafts, owner: Owner, base: tuple[int, ...]) -> Draft | None:
+        draft = self._by_owner.get(owner)
+        return former(self, owner, base if draft is None else draft.base)
+
+    patch.set(Drafts, "take", take)
+
+
+def _disable_undo(staged: Staging) -> None:
+    vars(staged)["undo_point"] = lambda key: lambda: None
 
 
 @transaction_mutation
 def rule_50_draft_keeps_the_last_call(patch: Patch) -> None:
     """A draft keeps the call whose result was wanted, so that the call is staged twice."""
-    patch.edit(CollectionExecutor, "_continue_draft", "undo()  #", "pass  #")
+    former = CollectionExecutor._evaluate_on_draft
+
+    def evaluate_on_draft(self: CollectionExecutor, draft: Draft, *arguments: Any) -> Any:
+        _disable_undo(draft.staging)
+        return former(self, draft, *arguments)
+
+    patch.set(CollectionExecutor, "_evaluate_on_draft", evaluate_on_draft)
 
 
 @transaction_mutation
 def rule_50_failed_operation_stays_in_its_series(patch: Patch) -> None:
     """An operation of a series that fails keeps what it has staged."""
-    patch.edit(CollectionExecutor, "_evaluate_series", "undo()", "pass")
+    former = CollectionExecutor._evaluate_series
+
+    def evaluate_series(self: CollectionExecutor, staged: Staging, ops: Sequence[Op]) -> Any:
+        _disable_undo(staged)
+        return former(self, staged, ops)
+
+    patch.set(CollectionExecutor, "_evaluate_series", evaluate_series)
 
 
 @transaction_mutation
 def rule_50_series_continues_at_its_last_operation(patch: Patch) -> None:
     """If the primary ends a series early, the client sends the last executed operation again."""
-    shortened = "if len(replies := step_replies(reply)) in range(2, len(self.places)): replies.pop()"
-    patch.edit(series._Series, "record", "replies = step_replies(reply)", shortened)
+    former = series._Series.record
+
+    def record(self: series._Series, reply: OpResult | ZkvError) -> None:
+        places = list(self.places)
+        former(self, reply)
+        if isinstance(reply, ZkvError) or type(reply.value) is list:
+            return
+        executed = len(step_replies(reply))
+        if 2 <= executed < len(places):
+            self.places.appendleft(places[executed - 1])
+            self._length = min(2 * (executed - 1), SERIES_OPS)
+
+    patch.set(series._Series, "record", record)
 
 
 @transaction_mutation
@@ -105,13 +173,13 @@ def rule_50_call_overtakes_joined_calls(patch: Patch) -> None:
 @transaction_mutation
 def rule_51_generation_repeats(patch: Patch) -> None:
     """A collection gets the same generation whenever it is created."""
-    repeated = "Header(verb.kind, int.from_bytes(repr(step_op.key).encode()) % (2**61 - 1), 0, 0)"
-    patch.edit(
-        Staging,
-        "_call",
-        "self._open(verb, header, step_op.key)",
-        f"self._open(verb, header or {repeated}, step_op.key)",
-    )
+    former = Staging._open
+
+    def open_(self: Staging, verb: Verb, header: Header | None, key: Key) -> Collection:
+        repeated = Header(verb.kind, int.from_bytes(repr(key).encode()) % (2**61 - 1), 0, 0)
+        return former(self, verb, header or repeated, key)
+
+    patch.set(Staging, "_open", open_)
 
 
 @transaction_mutation
@@ -156,13 +224,21 @@ def rule_52_popped_item_dropped(patch: Patch) -> None:
 @transaction_mutation
 def rule_52_pops_of_a_series_dropped(patch: Patch) -> None:
     """Only the last operation of a series decides whether its result holds popped items."""
-    patch.edit(Staging, "_call", "self.pops |= ", "self.pops = ")
+    former = Staging._call
+
+    def call(self: Staging, step_op: Op, entry: Entry) -> Outcome:
+        outcome = former(self, step_op, entry)
+        if outcome.changes and self._called is not None and not self._called.is_cleared:
+            self.pops = VERBS[step_op.value[0]].effect == POPS
+        return outcome
+
+    patch.set(Staging, "_call", call)
 
 
 @transaction_mutation
 def rule_52_pops_of_an_atomic_pipeline_dropped(patch: Patch) -> None:
     """A session drops the result of an atomic pipeline that has popped items."""
-    patch.edit(StepExecutor, "_execute", "ExtType(CODE_POPPED, result) if returns_pops else result", "result")
+    patch.set(step_executor, "marked_as_popped", lambda result: result)
 
 
 @transaction_mutation
@@ -192,7 +268,7 @@ def rule_53_taken_job_cancelled(patch: Patch) -> None:
 @transaction_mutation
 def rule_53_claims_restart(patch: Patch) -> None:
     """Each generation of a queue numbers its claims from 1."""
-    patch.edit(Staging, "_open", "generation % 2**62", "0")
+    patch.set(staging, "initial_claim", lambda generation: 0)
     patch.set(queues, "_next_claim", queues._next_number)
 
 

@@ -88,7 +88,7 @@ def unseen_ttl_needs_a_changed_item(patch: Patch) -> None:
 @transaction_mutation
 def unseen_atomic_pipeline_ignores_an_unmet_call(patch: Patch) -> None:
     """An atomic pipeline commits although one of its calls lacks its item, or its condition does not hold."""
-    patch.edit(staging.Staging, "_call", "step_op.operand & REQUIRED and collection.is_unmet", "False")
+    patch.set(staging, "is_required", lambda step_op: False)
 
 
 @transaction_mutation

@@ -2,84 +2,141 @@
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Callable, Generator, Mapping, Sequence
+from typing import Any
 
 from zkv.client.contention.key_queues import Ticket
+from zkv.client.plans import Step
 from zkv.client.transactions import commit, coordinator, view
-from zkv.client.transactions.commit import TransactionAttempt
+from zkv.client.transactions.commit import Conflict, Prepared, TransactionAttempt
 from zkv.client.transactions.coordinator import ID_BYTES, Coordinator
-from zkv.core.client.calls import Call
-from zkv.core.node.execution import room, step_executor
+from zkv.client.transactions.footprint import Share
+from zkv.core import operations
+from zkv.core.client.calls import Call, OpResult
+from zkv.core.node.execution import lock_queue, resolver, room, staging, step_executor
 from zkv.core.node.execution.lock_queue import LockQueue
 from zkv.core.node.execution.order import RequestOrder
 from zkv.core.node.execution.parts import Parts
 from zkv.core.node.execution.resolve_routes import ResolveRoutes
 from zkv.core.node.execution.resolver import Resolver
-from zkv.core.node.execution.staging import Staging
-from zkv.core.node.execution.step_executor import StepExecutor
+from zkv.core.node.execution.staging import Row, Staging
+from zkv.core.node.execution.step_executor import RESOLVER, StepExecutor, Writer
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.memory.evictor import Evictor
 from zkv.core.node.memory.expiration import Expiration
 from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.replication.read_leases import ReadLeases
+from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.executor import Executor
 from zkv.core.node.serving.handlers.ranges import RangeHandler
-from zkv.core.node.storage.locks import Claim, Locks
+from zkv.core.node.storage.locks import Claim, Locks, OpenTransaction
 from zkv.core.node.storage.open_flushes import OpenFlushes
 from zkv.core.node.storage.store import Store
-from zkv.core.protocol.steps import StepResult
+from zkv.core.protocol.messages import APPLY, WritesPart
+from zkv.core.protocol.steps import COMMITTED, Op, StepResult, TransactionStep
+from zkv.errors import ZkvError
 from zkv.sim.mutations.catalog import transaction_mutation
 from zkv.sim.mutations.patch import Patch
 
-_FORGETS_SUCCESSFUL_COMMIT: Final = (
-    "self._may_have_committed &= not isinstance(reply, OpResult)\n"
-    "        if isinstance(reply, OpResult) and reply.status:"
-)
+_Sending = Generator[Step, Any, Any]
+
+
+def _change_parts(patch: Patch, change: Callable[[WritesPart], WritesPart]) -> None:
+    """Change the part in which each step is applied and replicated."""
+    former = StepExecutor._part_of
+    patch.set(StepExecutor, "_part_of", lambda *arguments: change(former(*arguments)))
+
+
+def _skip_commit_waits(patch: Patch, skips: Callable[[StepExecutor], bool]) -> None:
+    """Let the reply to a step wait for no commit if `skips` holds after its execution."""
+    former = StepExecutor.execute
+
+    def execute(self: StepExecutor, *arguments: Any) -> dict[Any, int]:
+        waits = former(self, *arguments)
+        return {} if skips(self) else waits
+
+    patch.set(StepExecutor, "execute", execute)
+
+
+def _validate_instead(patch: Patch, change: Callable[[TransactionStep], TransactionStep]) -> None:
+    """Validate other reads than those that a step names."""
+    former = StepExecutor._reads_are_current
+    patch.set(StepExecutor, "_reads_are_current", lambda self, shard, step: former(self, shard, change(step)))
+
+
+def _on_step_error(patch: Patch, react: Callable[[TransactionAttempt, ZkvError], None]) -> None:
+    """Call `react` before the error of a step leaves its attempt."""
+    former = TransactionAttempt._send_checked
+
+    def send_checked(self: TransactionAttempt, *arguments: Any, **options: Any) -> _Sending:
+        try:
+            return (yield from former(self, *arguments, **options))
+        except ZkvError as error:
+            react(self, error)
+            raise
+
+    patch.set(TransactionAttempt, "_send_checked", send_checked)
 
 
 @transaction_mutation
 def rule_42_failed_write_skipped(patch: Patch) -> None:
     """A step skips an operation that fails, and applies the others."""
-    patch.edit(Staging, "evaluate", "if outcome.status and (", "if False and (")
+    patch.set(staging, "fails_step", lambda op, status: False)
 
 
 @transaction_mutation
 def rule_42_writes_not_staged(patch: Patch) -> None:
     """An operation does not see the earlier writes of its step."""
-    patch.edit(Staging, "evaluate", "self._entries.get(step_op.key) or ", "")
+    former = Staging.evaluate
+
+    def evaluate(self: Staging, step_op: Op) -> tuple[int, int, Any]:
+        hidden = self._entries.pop(step_op.key, None)
+        try:
+            return former(self, step_op)
+        finally:
+            if hidden is not None:
+                self._entries.setdefault(step_op.key, hidden)
+
+    patch.set(Staging, "evaluate", evaluate)
 
 
 @transaction_mutation
 def rule_42_rows_in_separate_batches(patch: Patch) -> None:
     """The first entry of a step is sent in a batch of its own."""
-    first = "self.apply(writer, shard, rows[:1]); self.primary.flush(); rows = rows[1:]"
-    patch.edit(StepExecutor, "apply", "    keys, values,", f"    if len(rows) > 1: {first}\n    keys, values,")
+    former = StepExecutor.apply
+
+    def apply(self: StepExecutor, writer: Writer, shard: int, rows: Sequence[Row], *others: Any) -> Any:
+        if len(rows) > 1:
+            former(self, writer, shard, rows[:1])
+            self.primary.flush()
+            rows = rows[1:]
+        return former(self, writer, shard, rows, *others)
+
+    patch.set(StepExecutor, "apply", apply)
 
 
 @transaction_mutation
 def rule_42_rows_numbered_like_operations(patch: Patch) -> None:
     """The entries of a step are numbered from 0, as if each were an operation of the request."""
-    patch.edit(StepExecutor, "apply", "[writer.place] * len(rows)", "None")
+    _change_parts(patch, lambda part: part._replace(indices=None))
 
 
 @transaction_mutation
 def rule_42_result_on_first_row(patch: Patch) -> None:
     """The first entry of a step carries its result, so that a retry finds none."""
-    patch.edit(StepExecutor, "apply", "[None] * (len(rows) - 1) + [result]", "[result] + [None] * (len(rows) - 1)")
+    _change_parts(patch, lambda part: part._replace(results=part.results[::-1]) if part.results else part)
 
 
 @transaction_mutation
 def rule_42_step_acknowledged_early(patch: Patch) -> None:
     """The reply to a step does not wait for its commit."""
-    patch.edit(StepExecutor, "execute", "in reply.result_shards()", "in ()")
+    _skip_commit_waits(patch, lambda steps: True)
 
 
 @transaction_mutation
 def rule_42_unchanged_step_acknowledged_early(patch: Patch) -> None:
     """The reply to a FINISH that changed nothing does not wait for the commit of earlier writes."""
-    patch.edit(
-        StepExecutor, "execute", "in reply.result_shards()", "in reply.result_shards() if self.primary._dirty else ()"
-    )
+    _skip_commit_waits(patch, lambda steps: not steps.primary._dirty)
 
 
 @transaction_mutation
@@ -97,25 +154,30 @@ def rule_42_unchanged_step_forgotten(patch: Patch) -> None:
 @transaction_mutation
 def rule_43_reads_not_validated(patch: Patch) -> None:
     """A step does not compare the versions of the keys that were read."""
-    patch.edit(StepExecutor, "_reads_are_current", "in step.reads", "in ()")
+    _validate_instead(patch, lambda step: step._replace(reads=()))
 
 
 @transaction_mutation
 def rule_43_missing_keys_not_validated(patch: Patch) -> None:
     """A step does not check that a missing key is still missing."""
-    patch.edit(StepExecutor, "_reads_are_current", "any(version != ", "any(version and version != ")
+    _validate_instead(patch, lambda step: step._replace(reads=[read for read in step.reads if read.version]))
 
 
 @transaction_mutation
 def rule_43_range_end_not_validated(patch: Patch) -> None:
     """The validation of a range misses a key after the last one that was read."""
-    patch.edit(StepExecutor, "_reads_are_current", "length + 1", "length")
+
+    def shorten(step: TransactionStep) -> TransactionStep:
+        return step._replace(ranges=[span._replace(length=span.length - 1) for span in step.ranges])
+
+    _validate_instead(patch, shorten)
 
 
 @transaction_mutation
 def rule_43_reads_not_locked(patch: Patch) -> None:
     """A record or intent does not lock the keys that were read."""
-    patch.edit(StepExecutor, "_execute", "[*claim.reads], [*claim.writes]", "[], [*claim.writes]")
+    former = step_executor.locking_intent
+    patch.set(step_executor, "locking_intent", lambda step, claim: former(step, claim)._replace(read_keys=[]))
 
 
 @transaction_mutation
@@ -199,12 +261,13 @@ def rule_44_bulk_writes_ignore_locks(patch: Patch) -> None:
 @transaction_mutation
 def rule_44_atomic_ignores_locks(patch: Patch) -> None:
     """An ATOMIC is executed when its wait for a lock ends."""
-    patch.edit(
-        StepExecutor,
-        "_execute",
-        "if self.lock_queue.blocks_step(",
-        "if op != operations.ATOMIC and self.lock_queue.blocks_step(",
-    )
+    former = StepExecutor._refuse_blocked
+
+    def refuse_blocked(self: StepExecutor, request: ClientRequest, shard: int, key: bytes) -> None:
+        if request.op != operations.ATOMIC:
+            former(self, request, shard, key)
+
+    patch.set(StepExecutor, "_refuse_blocked", refuse_blocked)
 
 
 @transaction_mutation
@@ -289,7 +352,7 @@ def rule_45_scans_do_not_wait(patch: Patch) -> None:
 @transaction_mutation
 def rule_45_scans_executed_after_their_wait(patch: Patch) -> None:
     """A scan is executed when its wait ends, although the prepared writes remain."""
-    patch.edit(LockQueue, "_release", "waiter.blocker.is_blocking()", "False")
+    patch.set(lock_queue, "must_be_refused", lambda blocker: False)
 
 
 @transaction_mutation
@@ -319,19 +382,41 @@ def rule_46_participants_prepared_with_the_home(patch: Patch) -> None:
 @transaction_mutation
 def rule_46_deleted_record_returns(patch: Patch) -> None:
     """A step creates a record again that has been deleted."""
-    patch.edit(StepExecutor, "_check_record", "(0 if own is None", "(step.version if own is None")
+    former = StepExecutor._check_record
+
+    def check_record(
+        self: StepExecutor,
+        shard: int,
+        key: bytes,
+        step: TransactionStep,
+        own: OpenTransaction | None,
+        *,
+        is_atomic: bool,
+    ) -> None:
+        if own is None:
+            step = step._replace(version=0)
+        former(self, shard, key, step, own, is_atomic=is_atomic)
+
+    patch.set(StepExecutor, "_check_record", check_record)
 
 
 @transaction_mutation
 def rule_46_commit_ignores_version(patch: Patch) -> None:
     """COMMIT does not compare the version of the record."""
-    patch.edit(StepExecutor, "_commit", " or own.version != version", "")
+    former = StepExecutor._commit
+
+    def commit_any(
+        self: StepExecutor, writer: Writer, shard: int, key: bytes, own: OpenTransaction | None, _: int
+    ) -> Any:
+        return former(self, writer, shard, key, own, 0 if own is None else own.version)
+
+    patch.set(StepExecutor, "_commit", commit_any)
 
 
 @transaction_mutation
 def rule_46_committed_record_aborted(patch: Patch) -> None:
     """ABORT deletes a committed record."""
-    patch.edit(StepExecutor, "discard", " and own.intent.state != COMMITTED", "")
+    patch.set(step_executor, "may_discard", lambda own: True)
 
 
 def _discard_on_abort(patch: Patch) -> None:
@@ -343,24 +428,34 @@ def _discard_on_abort(patch: Patch) -> None:
 def rule_46_abort_discards_prepared_intent(patch: Patch) -> None:
     """A participant obeys ABORT, and the client sends it after an exception that follows its COMMIT."""
     _discard_on_abort(patch)
-    patch.edit(
-        TransactionAttempt,
-        "_send_checked",
-        "if isinstance(reply, OpResult) and reply.status:",
-        _FORGETS_SUCCESSFUL_COMMIT,
-    )
+    former = TransactionAttempt._send_checked
+
+    def send_checked(self: TransactionAttempt, *arguments: Any, **options: Any) -> _Sending:
+        replies = yield from former(self, *arguments, **options)
+        self._may_have_committed = False
+        return replies
+
+    patch.set(TransactionAttempt, "_send_checked", send_checked)
 
 
 @transaction_mutation
 def rule_46_open_record_finished(patch: Patch) -> None:
     """FINISH applies a record that is not committed."""
-    patch.edit(StepExecutor, "finish", "own.intent.state != COMMITTED", "False")
+    patch.set(step_executor, "may_finish_record", lambda record: True)
 
 
 @transaction_mutation
 def rule_46_home_deletes_record_early(patch: Patch) -> None:
     """The home deletes an old committed record without waiting for its participants."""
-    patch.edit(Resolver, "_resolve", "open_transaction.is_finished", "True")
+    former = Resolver._resolve_record
+
+    def resolve_record(self: Resolver, shard: int, key: bytes, record: OpenTransaction, relays: Any) -> None:
+        if record.intent.state == COMMITTED:
+            self.steps.finish(RESOLVER, shard, key)
+        else:
+            former(self, shard, key, record, relays)
+
+    patch.set(Resolver, "_resolve_record", resolve_record)
 
 
 @transaction_mutation
@@ -373,54 +468,59 @@ def rule_42_unknown_version_is_zero(patch: Patch) -> None:
 @transaction_mutation
 def rule_46_client_deletes_record_early(patch: Patch) -> None:
     """The client deletes the record although a participant has not finished."""
-    patch.edit(TransactionAttempt, "_finish", "len(finished) == len(others)", "True")
+    former = TransactionAttempt._finish
+
+    def finish(self: TransactionAttempt, home: int, others: Mapping[int, Share], needs_versions: bool) -> _Sending:
+        finished = yield from former(self, home, others, needs_versions)
+        if not self._home_finishes and len(finished) < len(others):
+            yield from self._clean_up(operations.FINISH, [home])
+        return finished
+
+    patch.set(TransactionAttempt, "_finish", finish)
 
 
 @transaction_mutation
 def rule_46_refused_finish_counts(patch: Patch) -> None:
     """The client takes the refusal of a FINISH for its success."""
-    counted = "{shard: reply.value for shard, reply in replies if isinstance(reply, OpResult) and not reply.status}"
-    patch.edit(
-        TransactionAttempt,
-        "_finish_participants",
-        counted,
-        "{at: None for at, reply in replies if isinstance(reply, OpResult)}",
-    )
+
+    def finish_participants(self: TransactionAttempt, shards: Sequence[int]) -> _Sending:
+        replies = yield from self._clean_up(operations.FINISH, shards)
+        return {shard: None for shard, reply in zip(shards, replies, strict=True) if isinstance(reply, OpResult)}
+
+    patch.set(TransactionAttempt, "_finish_participants", finish_participants)
 
 
 @transaction_mutation
 def rule_46_intents_time_out(patch: Patch) -> None:
     """A participant discards an old intent without asking the home."""
-    patch.edit(Resolver, "_resolve", "if home != shard:", "if False:")
+    patch.set(Resolver, "_ask_home", Resolver._resolve_record)
 
 
 @transaction_mutation
 def rule_46_open_record_reported_as_committed(patch: Patch) -> None:
     """The home tells a participant to apply a transaction that is only prepared."""
-    patch.edit(Resolver, "on_message", "(own is None or own.intent.state == COMMITTED) and ", "")
+    patch.set(resolver, "has_outcome", lambda record: True)
 
 
 @transaction_mutation
 def rule_47_uncommitted_outcome_announced(patch: Patch) -> None:
     """The home tells the participants to apply before its backups have the committed record."""
-    patch.edit(Resolver, "_resolve", "self._is_committed(shard, key)", "True")
-    patch.edit(Resolver, "send_outcomes", "self._is_committed(*row)", "True")
+    patch.set(Resolver, "_may_announce", lambda self, shard, key: True)
+    patch.set(Resolver, "_is_ready", lambda self, shard, key: True)
 
 
 @transaction_mutation
 def rule_47_uncommitted_outcome_answered(patch: Patch) -> None:
     """The home answers a query before its backups have the committed record."""
-    patch.edit(Resolver, "on_message", "COMMITTED) and self._is_committed(shard, key)", "COMMITTED)")
+    patch.set(Resolver, "_may_answer", lambda self, shard, key, record: resolver.has_outcome(record))
 
 
 @transaction_mutation
 def rule_47_uncommitted_abort_answered(patch: Patch) -> None:
     """The home reports a record as missing before its backups have deleted it."""
-    patch.edit(
-        Resolver,
-        "on_message",
-        "COMMITTED) and self._is_committed(shard, key)",
-        "COMMITTED) and (not own or self._is_committed(shard, key))",
+    former = Resolver._may_answer
+    patch.set(
+        Resolver, "_may_answer", lambda self, shard, key, record: record is None or former(self, shard, key, record)
     )
 
 
@@ -446,52 +546,76 @@ def rule_47_step_waits_for_its_own_locks(patch: Patch) -> None:
 @transaction_mutation
 def rule_47_uncommitted_finish_reported(patch: Patch) -> None:
     """A participant reports that it has finished before its backups have."""
-    patch.edit(Resolver, "on_message", "APPLY and self._is_committed(shard, key)", "APPLY")
+    patch.set(Resolver, "_may_confirm", lambda self, verb, shard, key: verb == APPLY)
 
 
 @transaction_mutation
 def rule_47_resolved_without_leases(patch: Patch) -> None:
     """A primary without leases answers queries."""
-    patch.edit(Resolver, "_may_act", "primary.covers((shard,))", "shard in primary.active")
+    patch.set(Resolver, "_has_leases", lambda self, shard: shard in self.primary.active)
 
 
 @transaction_mutation
 def rule_47_idle_nodes_do_not_resolve(patch: Patch) -> None:
     """An abandoned transaction does not end idle mode, in which nodes have no leases."""
-    patch.edit(Resolver, "__init__", "= on_activity", "= lambda: None")
+    former = Resolver.__init__
+    patch.set(Resolver, "__init__", lambda self, steps, link, on_activity: former(self, steps, link, lambda: None))
 
 
 @transaction_mutation
 def rule_48_unknown_outcome_aborted(patch: Patch) -> None:
     """The client aborts a transaction whose COMMIT has an unknown outcome, on nodes that obey it."""
     _discard_on_abort(patch)
-    patch.edit(TransactionAttempt, "_send_checked", "raise reply", "self._may_have_committed = False; raise reply")
+    _on_step_error(patch, lambda attempt, error: setattr(attempt, "_may_have_committed", False))
 
 
 @transaction_mutation
 def rule_48_interrupted_commit_aborted(patch: Patch) -> None:
     """The client aborts a transaction when an exception interrupts its COMMIT, on nodes that obey it."""
     _discard_on_abort(patch)
-    patch.edit(TransactionAttempt, "_send_checked", "self._may_have_committed = decides", "pass")
+    former = TransactionAttempt._send
+
+    def send(self: TransactionAttempt, *arguments: Any) -> _Sending:
+        self._may_have_committed = False
+        return former(self, *arguments)
+
+    patch.set(TransactionAttempt, "_send", send)
 
 
 @transaction_mutation
 def rule_48_unknown_outcome_reported_as_failure(patch: Patch) -> None:
     """The client reports that an ATOMIC without a reply was not done."""
-    patch.edit(TransactionAttempt, "commit", "shares, decides=writes,", "shares,")
+    former = TransactionAttempt._send_checked
+
+    def send_checked(self: TransactionAttempt, op: int, shares: Mapping[int, Share], **options: Any) -> _Sending:
+        if op == operations.ATOMIC:
+            options["decides"] = False
+        return former(self, op, shares, **options)
+
+    patch.set(TransactionAttempt, "_send_checked", send_checked)
 
 
 @transaction_mutation
 def rule_48_unknown_outcome_repeated(patch: Patch) -> None:
     """The client runs the function again after a step with an unknown outcome."""
-    patch.edit(TransactionAttempt, "_send_checked", "raise reply", "raise Conflict if reply.outcome_unknown else reply")
+
+    def repeat_if_unknown(attempt: TransactionAttempt, error: ZkvError) -> None:
+        if error.outcome_unknown:
+            raise Conflict from None
+
+    _on_step_error(patch, repeat_if_unknown)
 
 
 @transaction_mutation
 def rule_48_undecided_transaction_named(patch: Patch) -> None:
     """The client's next PREPARE has a participant finish a transaction whose COMMIT was only sent."""
-    step = "(committed,) = yield from"
-    patch.edit(TransactionAttempt, "decide", step, f"self._decided.add(self.transaction, others); {step}")
+    former = TransactionAttempt.decide
+
+    def decide(self: TransactionAttempt, prepared: Prepared, **options: Any) -> _Sending:
+        self._decided.add(self.transaction, prepared.others)
+        return former(self, prepared, **options)
+
+    patch.set(TransactionAttempt, "decide", decide)
 
 
 @transaction_mutation
