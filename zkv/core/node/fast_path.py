@@ -72,7 +72,7 @@ class FastPath:
     """The fast path of one node. Each `try_` method returns False, with no effect, if the general path is needed.
 
     After a wait, the processor's caches are cold, and each function call costs about as much as a system call. The
-    methods here therefore make as few calls as they can.
+    methods here therefore make as few calls as they can, and test their conditions in place.
     """
 
     def __init__(
@@ -111,7 +111,10 @@ class FastPath:
         self._max_key_chars = settings.key_limit_bytes // 4
         """A key of this many characters cannot exceed the key limit in UTF-8."""
         self._max_timeout_ms = 2 * settings.timeout_limit_ms
-        self._acks = (wire.ACK_ALL, *[wire.ACK_DEFAULT] * (wire.ACK_LEVELS[settings.ack] == wire.ACK_ALL))
+        self._acks = [wire.ACK_ALL]
+        """The values of a request's `ack` for which the reply waits for all replicas."""
+        if wire.ACK_LEVELS[settings.ack] == wire.ACK_ALL:
+            self._acks.append(wire.ACK_DEFAULT)
         self._handlers: dict[int, Callable[[Address, int, bytes], bool]] = {
             REQUEST: self._try_request,
             wire.BATCH: self._try_batch,
@@ -124,15 +127,15 @@ class FastPath:
             return False
         shard_map = self.state.map
         magic, protocol, kind, cluster, sender, target, map_version = HEADER.unpack_from(frame)
-        if (
-            map_version != shard_map.version
-            or cluster != shard_map.cluster
-            or target not in (0, self.state.boot)
-            or protocol != PROTOCOL
-            or magic != MAGIC
-            or kind not in self._handlers
-            or (kind != REQUEST and isinstance(source, ClientRoute))
-        ):
+        if map_version != shard_map.version:  # one side may have to fetch a newer map (SAFETY 4)
+            return False
+        if cluster != shard_map.cluster or target not in (0, self.state.boot):  # it may be meant for another node
+            return False
+        if protocol != PROTOCOL or magic != MAGIC:
+            return False
+        if kind not in self._handlers:
+            return False
+        if kind != REQUEST and isinstance(source, ClientRoute):  # only members replicate (SAFETY 38)
             return False
         return self._handlers[kind](source, sender, frame)
 
@@ -150,43 +153,60 @@ class FastPath:
             return False
         if op == GET and type(keys) is list and len(keys) > 1:
             return self.try_gets(source, client, body)
+
+        # The frame must be the first attempt of one well-formed operation.
         try:
-            (key,), shards = keys, ONE_U16.unpack(packed_shard)
-            is_eligible = (
-                type(request) is type(attempt) is type(op) is int
-                and attempt == 1
-                and indices is None
-                and type(keys) is list
-                and type(key) in (str, bytes)
-                and len(key) <= self._max_key_chars
-                and now_ms <= deadline_ms <= now_ms + self._max_timeout_ms
-            )
+            (key,) = keys
+            shards = ONE_U16.unpack(packed_shard)
+            if not (type(request) is type(attempt) is type(op) is int):  # all three are integers
+                return False
+            if attempt != 1 or indices is not None:  # a retry, or only a part of its batch
+                return False
+            if type(keys) is not list or type(key) not in (str, bytes):
+                return False
+            if len(key) > self._max_key_chars:
+                return False
+            if not now_ms <= deadline_ms <= now_ms + self._max_timeout_ms:  # late, or too far ahead (SAFETY 26)
+                return False
         except wire.UNPARSABLE:
             return False
-        if (
-            not is_eligible
-            or (type(key) is bytes and key.startswith(INTERNAL_PREFIXES) and op not in STEPS)
-            or client == SYSTEM
-            or client in state.map.members
-            or (isinstance(source, ClientRoute) and not (client := self.guard.admit_single(source, client, op, key)))
-            or shard_of(key, state.settings.shards) != shards[0]
-            or not self.admission.admits_all(shards, state.map.version, op in WRITES, ttls is not None)
-            or (shards[0] in storage.store.locks.by_shard and self._meets_lock(op, shards[0], key))
-            or (self._lock_queue.places and self._lock_queue.concerns(client, shards[0], key))
-            or (self._order.by_client and self._order.holds_any(client, key))
-            or (storage.store.expiry.count and self.expiration.is_behind)
-        ):
+
+        # The sender must be a client that may use the key. Only the step of a transaction names an internal key.
+        if type(key) is bytes and key.startswith(INTERNAL_PREFIXES) and op not in STEPS:
             return False
+        if client == SYSTEM or client in state.map.members:
+            return False
+        if isinstance(source, ClientRoute):
+            client = self.guard.admit_single(source, client, op, key)
+            if not client:  # the user may lack the right (SAFETY 56)
+                return False
+
+        # This node must serve the key's shard, and the operation must have nothing to wait for.
+        shard = shards[0]
+        if shard_of(key, state.settings.shards) != shard:
+            return False
+        if not self.admission.admits_all(shards, state.map.version, op in WRITES, ttls is not None):
+            return False
+        if shard in storage.store.locks.by_shard and self._meets_lock(op, shard, key):
+            return False
+        if self._lock_queue.places and self._lock_queue.concerns(client, shard, key):  # waiting requests go first
+            return False
+        if self._order.by_client and self._order.holds_any(client, key):  # it could overtake a write (SAFETY 24)
+            return False
+        if storage.store.expiry.count and self.expiration.is_behind:  # the entry may have expired (SAFETY 28)
+            return False
+
         if op == GET:
-            is_served = self.try_get(source, request, shards[0], key)
+            is_served = self.try_get(source, request, shard, key)
         elif op == EVALUATE:
-            is_served = self.try_read(source, request, shards[0], key, values, deadline_ms)
+            is_served = self.try_read(source, request, shard, key, values, deadline_ms)
         elif op == CACHED_GET:
-            is_served = self.try_cached_get(source, request, shards[0], key, operands)
+            is_served = self.try_cached_get(source, request, shard, key, operands)
         else:
             is_served = self.try_write(source, client, body, shards)
         if not is_served:
             return False
+
         if (storage.limit_bytes or self._policies.quotas) and op not in _EXECUTED:  # their executors have recorded it
             self.memory.record_access(shards, keys)
         self.manager_link.last_request_ms = now_ms
@@ -212,7 +232,7 @@ class FastPath:
         entry = state.storage.store.tables[shard].get(key, ABSENT)
         group = primary.group_of[shard]
         assert group is not None, "an active shard has a group"
-        if version_of(entry) > primary.bases[shard] + group.committed:
+        if version_of(entry) > primary.bases[shard] + group.committed:  # not committed yet (SAFETY 8)
             return False
         body = single_get_body(request, entry, state.now_ms)
         if body is None:
@@ -231,41 +251,46 @@ class FastPath:
             return False
         now_ms = state.now_ms
         shards = wire.unpack_u16(packed_shards)
-        claimed = client
-        if (
-            not (type(request) is type(attempt) is type(op) is int)
-            or attempt != 1
-            or indices is not None
-            or type(deadline_ms) not in (int, float)
-            or not now_ms <= deadline_ms <= now_ms + self._max_timeout_ms
-            or client == SYSTEM
-            or client in state.map.members
-            or not self.admission.admits_all(shards, state.map.version, False, False)
-            or (store.expiry.count and self.expiration.is_behind)
-            or store.spilled_bytes
-        ):
+
+        # `_try_request` gives the reasons for the conditions that it has too.
+        if not (type(request) is type(attempt) is type(op) is int):  # all three are integers
             return False
+        if attempt != 1 or indices is not None:
+            return False
+        if type(deadline_ms) not in (int, float) or not now_ms <= deadline_ms <= now_ms + self._max_timeout_ms:
+            return False
+        if client == SYSTEM or client in state.map.members:
+            return False
+        if not self.admission.admits_all(shards, state.map.version, writes=False, uses_clock=False):
+            return False
+        if store.expiry.count and self.expiration.is_behind:
+            return False
+        if store.spilled_bytes:  # a value may be on disk
+            return False
+
+        claimed = client
         entries = []
         versions = []
         for shard, key in zip(shards, keys, strict=True):
-            if (
-                type(key) not in (str, bytes)
-                or len(key) > self._max_key_chars
-                or (type(key) is bytes and key.startswith(INTERNAL_PREFIXES))
-                or (
-                    isinstance(source, ClientRoute)
-                    and not (client := self.guard.admit_single(source, claimed, GET, key))
-                )
-                or shard_of(key, state.settings.shards) != shard
-                or (shard in store.locks.by_shard and self._meets_lock(GET, shard, key))
-                or (self._lock_queue.places and self._lock_queue.concerns(client, shard, key))
-            ):
+            if type(key) not in (str, bytes) or len(key) > self._max_key_chars:
+                return False
+            if type(key) is bytes and key.startswith(INTERNAL_PREFIXES):
+                return False
+            if isinstance(source, ClientRoute):
+                client = self.guard.admit_single(source, claimed, GET, key)
+                if not client:
+                    return False
+            if shard_of(key, state.settings.shards) != shard:
+                return False
+            if shard in store.locks.by_shard and self._meets_lock(GET, shard, key):
+                return False
+            if self._lock_queue.places and self._lock_queue.concerns(client, shard, key):
                 return False
             entry = store.tables[shard].get(key, ABSENT)
             group = primary.group_of[shard]
             assert group is not None, "an active shard has a group"
             version = version_of(entry)
-            if version > primary.bases[shard] + group.committed:
+            if version > primary.bases[shard] + group.committed:  # not committed yet (SAFETY 8)
                 return False
             entries.append(entry)
             versions.append(version)
@@ -273,6 +298,7 @@ class FastPath:
             return False
         if size_of_all_stored(entries) > wire.SMALL_BYTES:
             return False
+
         reply = wire.pack((request, 1, int(now_ms), None, wire.pack_u64(versions), None))
         state.outbox.send_packed(source, wire.REPLY, reply[:-1] + packed_for_client(entries))  # replaces the last nil
         state.stats.latency.replied.append((GET, len(keys), keys[0], now_ms, now_ms, None, source))
@@ -291,15 +317,19 @@ class FastPath:
         """
         state = self.state
         grants = self._cache_grants
-        entry = version, value, _ = unpack_entry(state.storage.store.tables[shard].get(key, ABSENT))
-        if value is SPILLED or size_of(value) > _MAX_CACHED_BYTES or not grants.is_committed(shard, version):
+        entry = unpack_entry(state.storage.store.tables[shard].get(key, ABSENT))
+        version, value, _ = entry
+        if value is SPILLED or size_of(value) > _MAX_CACHED_BYTES:
+            return False
+        if not grants.is_committed(shard, version):
             return False
         try:
             (since,) = ONE_U64.unpack(operands)
         except wire.UNPARSABLE:
             return False
-        value = bare(value)
-        result = grants.lease(value, shard, key, entry, since, set()) if grants.begin() else value
+        result = bare(value)
+        if grants.begin():
+            result = grants.lease(result, shard, key, entry, since, set())
         body = wire.pack((request, 1, int(state.now_ms), None, ONE_U64.pack(version), (result,)))
         if len(body) > wire.SMALL_BYTES:
             return False
@@ -326,18 +356,16 @@ class FastPath:
         group = primary.group_of[shard]
         assert group is not None, "an active shard has a group"
         header = header_in(entry)
-        version = entry[:8] if type(entry) is bytes else ONE_U64.pack(entry[0])
-        if header is None and is_tombstone(entry):
+        packed_version = entry[:8] if type(entry) is bytes else ONE_U64.pack(entry[0])
+        if header is None and is_tombstone(entry):  # a missing key reads as an empty collection with the version 0
             header = Header(verb.kind, 0, 0, 0)
-            version = bytes(8)
-        if (
-            op != COLLECTION
-            or ttl_ms != 0
-            or verb.effect != READS
-            or header is None
-            or header.kind != verb.kind
-            or store.positions[shard] > primary.bases[shard] + group.committed
-        ):
+            packed_version = bytes(8)
+        if op != COLLECTION or ttl_ms != 0 or verb.effect != READS:  # it is not a call that only reads
+            return False
+        if header is None or header.kind != verb.kind:  # the key holds a plain value, or another kind of collection
+            return False
+        # The result depends on members too, so all writes to the shard must be committed (SAFETY 50).
+        if store.positions[shard] > primary.bases[shard] + group.committed:
             return False
         collection = Collection(state, shard, header, key)
         if header.cursor == INLINE:
@@ -348,7 +376,9 @@ class FastPath:
         except CallFailed:
             return False
         is_long = len(result) > wire.SMALL_BYTES
-        if collection.work_bytes > MAX_WORK_BYTES or (is_long and self.fragments.is_backlogged(source, state.now_ms)):
+        if collection.work_bytes > MAX_WORK_BYTES:
+            return False
+        if is_long and self.fragments.is_backlogged(source, state.now_ms):
             return False
         if is_long:  # the outbox knows how much a connection and a step may send
             reply = PendingReply(source, request, 1, (shard,), deadline_ms, writes=False)
@@ -357,9 +387,8 @@ class FastPath:
             reply.timing = EVALUATE, key, state.now_ms, b""
             state.outbox.send_reply(reply)
         else:
-            state.outbox.send_packed(
-                source, wire.REPLY, wire.pack((request, 1, int(state.now_ms), None, version, (result,)))
-            )
+            fields = request, 1, int(state.now_ms), None, packed_version, (result,)
+            state.outbox.send_packed(source, wire.REPLY, wire.pack(fields))
             state.stats.latency.replied.append((EVALUATE, 1, key, state.now_ms, state.now_ms, None, source))
         return True
 
@@ -369,45 +398,80 @@ class FastPath:
         primary = self.primary
         storage = self.state.storage
         request, _, batch, watermark, deadline_ms, op, _, _, keys, values, ack, operands, ttls = body
+        key = keys[0]
+        value: Any = None
+        operand = 0
+        ttl_ms = 0
         try:
-            (value,) = (None,) if values is None else values
-            (operand,) = (0,) if operands is None else ONE_U64.unpack(operands)
-            (ttl_ms,) = (0,) if ttls is None else ONE_U64.unpack(ttls)
+            if values is not None:
+                (value,) = values
+            if operands is not None:
+                (operand,) = ONE_U64.unpack(operands)
+            if ttls is not None:
+                (ttl_ms,) = ONE_U64.unpack(ttls)
         except wire.UNPARSABLE:
             return False
-        session = storage.sessions.find(client)
-        if (
-            (op not in operations.FAST_WRITES and op not in _EXECUTED)
-            or not (type(batch) is type(watermark) is int and 0 <= watermark <= batch < _ID_LIMIT)
-            or ack not in self._acks
-            or (values is not None and type(values) is not list)
-            or type(value) in (list, dict)
-            or (type(value) is ExtType and is_header(value))
-            or (value is None and op in operations.TAKES_VALUE)
-            or ttl_ms > TTL_LIMIT_MS
-            or session is None
-            or (client, batch) in storage.sessions.refused_attempts
-            or batch in session.records
-            or admission_status(session, batch)
-            or state.now_ms < self._dumps.holds_until_ms
-            or (state.cache_leases.is_active and state.cache_leases.concerns(keys[0]))
-            or ((storage.limit_bytes or state.wal.disk.is_full) and not self.memory.has_room(self._max_growth))
-            or (self._policies.quotas and op not in _EXECUTED and not self._policies.is_within_quota(keys[0], value))
-        ):
+
+        # The write must be well formed, and have no option that needs the general path.
+        if op not in operations.FAST_WRITES and op not in _EXECUTED:
             return False
-        if op in _EXECUTED:
-            return (self.try_call if op == COLLECTION else self.try_step)(source, client, body, shards)
+        if not (type(batch) is type(watermark) is int and 0 <= watermark <= batch < _ID_LIMIT):  # two ordered integers
+            return False
+        if ack not in self._acks:  # it may ask for an early acknowledgement (SAFETY 27)
+            return False
+        if values is not None and type(values) is not list:
+            return False
+        if type(value) in (list, dict):
+            return False
+        if type(value) is ExtType and is_header(value):  # it would pass for a collection
+            return False
+        if value is None and op in operations.TAKES_VALUE:
+            return False
+        if ttl_ms > TTL_LIMIT_MS:
+            return False
+
+        # Its batch must be new to the client's session (SAFETY 24, 25).
+        session = storage.sessions.find(client)
+        if session is None:  # the general path limits the creation of sessions
+            return False
+        if (client, batch) in storage.sessions.refused_attempts:
+            return False
+        if batch in session.records:
+            return False
+        if admission_status(session, batch) != wire.OK:  # the batch is below the watermark, or the session is full
+            return False
+
+        # It must have nothing to wait for, and certainly have room.
+        if state.now_ms < self._dumps.holds_until_ms:  # a dump is fixing its moment (SAFETY 49)
+            return False
+        if state.cache_leases.is_active and state.cache_leases.concerns(key):  # a client may serve it (SAFETY 63)
+            return False
+        is_limited = storage.limit_bytes or state.wal.disk.is_full
+        if is_limited and not self.memory.has_room(self._max_growth):
+            return False
+        if op == COLLECTION:
+            return self.try_call(source, client, body, shards)
+        if op in STEPS:
+            return self.try_step(source, client, body, shards)
+        # The executors of calls and steps check the quotas themselves (SAFETY 60).
+        if self._policies.quotas and not self._policies.is_within_quota(key, value):
+            return False
+
         results = None
-        expires_ms = ttl_ms and state.cluster_ms + ttl_ms
+        expires_ms = state.cluster_ms + ttl_ms if ttl_ms else 0  # 0 stands for never
         if op != PUT:
-            entry = unpack_entry(storage.store.tables[shards[0]].get(keys[0], ABSENT))
-            if entry[1] is SPILLED:
+            old_version, old_value, old_expires_ms = unpack_entry(storage.store.tables[shards[0]].get(key, ABSENT))
+            if old_value is SPILLED:
                 return False
-            arguments = value, operand, expires_ms, state.settings.value_limit_bytes, state.cluster_ms
-            _, changes, value, result, expires_ms = operations.EVALUATIONS[op](*entry, new_tuple(Arguments, arguments))
-            if not changes:
+            limit_bytes = state.settings.value_limit_bytes
+            arguments = new_tuple(Arguments, (value, operand, expires_ms, limit_bytes, state.cluster_ms))
+            outcome = operations.EVALUATIONS[op](old_version, old_value, old_expires_ms, arguments)
+            _, changes, value, result, expires_ms = outcome
+            if not changes:  # the general path records a failed condition for retries
                 return False
-            results = None if result is None else [result]
+            if result is not None:
+                results = [result]
+
         state.quotas.writer = client, batch
         versions = primary.next_versions(shards)
         expiries = [expires_ms] if expires_ms else None
@@ -415,20 +479,20 @@ class FastPath:
             WritesPart, (client, batch, watermark, None, shards, versions, keys, [value], results, expiries)
         )
         waits: dict[ReplicaGroup, int] = {}
-        primary.write(waits, part, updated=() if op in operations.REPLACING else keys)
+        updated = () if op in operations.REPLACING else keys
+        primary.write(waits, part, updated=updated)
         session.records[batch].attempt = 1
         if waits or op in operations.LONG_RESULTS:
             reply = PendingReply(source, request, 1, shards, deadline_ms, writes=True)
-            reply.versions, reply.values, reply.timing = (
-                versions,
-                results and [*results],
-                (op, keys[0], state.now_ms, b""),
-            )
+            reply.versions = versions
+            if results is not None:
+                reply.values = [*results]
+            reply.timing = op, key, state.now_ms, b""
             primary.reply_after_commit(reply, waits)
         else:  # a sole replica has committed the write, and it was admitted at this very time
             fields = request, 1, int(state.now_ms), None, ONE_U64.pack(versions[0]), results
             state.outbox.send_packed(source, wire.REPLY, wire.pack(fields))
-            state.stats.latency.replied.append((op, 1, keys[0], state.now_ms, state.now_ms, None, source))
+            state.stats.latency.replied.append((op, 1, key, state.now_ms, state.now_ms, None, source))
         return True
 
     def try_call(self, source: Address, client: int, body: list[Any], shards: tuple[int, ...]) -> bool:
@@ -436,16 +500,18 @@ class FastPath:
         state = self.state
         number, _, batch, watermark, deadline_ms, _, _, _, keys, (packed,), ack, operands, ttls = body
         try:
-            calls = [
-                [new_tuple(Op, (COLLECTION, keys[0], read_call(packed), 0, ONE_U64.unpack(ttls)[0] if ttls else 0))]
-            ]
+            call = read_call(packed)
+            ttl_ms = ONE_U64.unpack(ttls)[0] if ttls else 0
         except wire.UNPARSABLE:
             return False
         if self.fragments.is_backlogged(source, state.now_ms):
             return False
+        calls = [[new_tuple(Op, (COLLECTION, keys[0], call, 0, ttl_ms))]]
+        if operands is not None:
+            operands = ONE_U64.unpack(operands)
         # The request may not wait, so it needs no frame.
         identity = None, client, state.map.version, 1, batch, watermark
-        columns = None, shards, shards, keys, calls, operands and ONE_U64.unpack(operands)
+        columns = None, shards, shards, keys, calls, operands
         request = new_tuple(ClientRequest, (*identity, COLLECTION, ack, *columns, *_PLAIN))
         reply = PendingReply(source, number, 1, shards, deadline_ms, writes=True)
         reply.timing = COLLECTION, keys[0], state.now_ms, b""
@@ -460,20 +526,26 @@ class FastPath:
         """Execute a step that `try_write` has admitted, and reply when its shard has committed."""
         state = self.state
         number, _, batch, watermark, deadline_ms, op, _, _, keys, values, ack, operands, _ = body
+        if operands is not None:
+            operands = ONE_U64.unpack(operands)
         identity = None, client, state.map.version, 1, batch, watermark  # it may not wait, so it needs no frame
-        columns = None, shards, shards, keys, values, operands and ONE_U64.unpack(operands)
+        columns = None, shards, shards, keys, values, operands
         try:
             request = self._validate_step(new_tuple(ClientRequest, (*identity, op, ack, *columns, *_PLAIN)))
             request = self.guard.confine(source, request)
         except wire.UNPARSABLE:
             return False
-        if (
-            (request.uses_clock and not state.cluster_ms)
-            or state.storage.store.spilled_bytes
-            or ((state.storage.store.locks.by_shard or self._lock_queue.places) and self._find_blocker(request))
-            or (state.cache_leases.is_active and any(map(state.cache_leases.concerns, written_keys(request))))
-            or self.fragments.is_backlogged(source, state.now_ms)
-        ):
+        store = state.storage.store
+        if request.uses_clock and not state.cluster_ms:  # this node does not know cluster time yet (SAFETY 28)
+            return False
+        if store.spilled_bytes:  # the step may need a value that is on disk
+            return False
+        may_be_blocked = store.locks.by_shard or self._lock_queue.places
+        if may_be_blocked and self._find_blocker(request):  # it must wait for a lock
+            return False
+        if state.cache_leases.is_active and any(map(state.cache_leases.concerns, written_keys(request))):  # SAFETY 63
+            return False
+        if self.fragments.is_backlogged(source, state.now_ms):
             return False
         reply = PendingReply(source, number, 1, shards, deadline_ms, writes=True)
         reply.timing = op, logged_key(request), state.now_ms, b""
@@ -494,12 +566,18 @@ class FastPath:
         except wire.UNPARSABLE:
             return False
         stream = self.state.peers.incoming.get(sender)
-        if found is None or stream is None or stream.refused or sender in self.backup.distrusted:
+        if found is None or stream is None:
             return False
-        if self.state.wal.disk.holds_commits:
+        if stream.refused:  # the acknowledgement must report the refused shards (SAFETY 6)
+            return False
+        if sender in self.backup.distrusted:
+            return False
+        if self.state.wal.disk.holds_commits:  # the WAL lacks records (SAFETY 34)
             return False
         seq, committed, part = found
-        if seq != stream.received + 1 or max(part.shards, default=wire.NOW) >= len(self.primary.bases):
+        if seq != stream.received + 1:  # a duplicate, or a gap (SAFETY 7)
+            return False
+        if max(part.shards, default=wire.NOW) >= len(self.primary.bases):  # it names no shard, or an unknown one
             return False
         stream.accept(seq)
         self.backup.apply_single_write(source, sender, seq, committed, part)
@@ -513,14 +591,13 @@ class FastPath:
         except wire.UNPARSABLE:
             return False
         stream = self.state.peers.outgoing.get(peer)
-        if (
-            stream is None
-            or source != peer
-            or type(received) is not int
-            or gap is not False
-            or refusals != []
-            or stream.is_held
-        ):
+        if stream is None or source != peer:
+            return False
+        if type(received) is not int:
+            return False
+        if gap is not False or refusals != []:
+            return False
+        if stream.is_held:  # the acknowledgement may release batches
             return False
         self.manager_link.record_peer_reply(peer, self.state.now_ms)
         if stream.acknowledge(received, self.state.now_ms):

@@ -74,8 +74,9 @@ class Admission:
             return bool(earlier)
 
         self.state.counters["requests behind an earlier write"] += 1
-        if not (request.may_wait and self.deferred.defer(request.shards, request.arrival, waits, MAX_ORDER_WAIT_MS)):
-            self.refuse_attempt(request, reply, wire.BUSY)
+        if request.may_wait and self.deferred.defer(request.shards, request.arrival, waits, MAX_ORDER_WAIT_MS):
+            return True
+        self.refuse_attempt(request, reply, wire.BUSY)
         return True
 
     def wait_for_caches(self, request: ClientRequest, reply: PendingReply, free_ms: float) -> None:
@@ -101,7 +102,8 @@ class Admission:
         def waits(_: Sequence[int]) -> bool:
             return state.now_ms < dumps.holds_until_ms
 
-        if request.may_wait_for_lock and wait_ms > 0 and self.deferred.defer((), request.arrival, waits, wait_ms):
+        may_wait = request.may_wait_for_lock and wait_ms > 0
+        if may_wait and self.deferred.defer((), request.arrival, waits, wait_ms):
             self.deduplicator.ensure_session(request, reply.route)  # so that a release can withdraw the write
         else:
             reply.busy_cause = WAITS_FOR_DUMP
@@ -146,14 +148,20 @@ class Admission:
         """
         state = self.state
         primary = self.primary
-        return (
-            state.now_ms < primary.covered_until_ms
-            and routed_by >= primary.newest_term_start
-            and primary.active.issuperset(shards)
-            and len(primary.waiting) < REPLIES_LIMIT
-            and not (writes and (primary.is_under_replicated(shards) or primary.is_full))
-            and not ((uses_clock or state.storage.store.expiry.count > 0) and not state.cluster_ms)
-        )
+        if state.now_ms >= primary.covered_until_ms:  # the lease of some shard may have ended (SAFETY 11)
+            return False
+        if routed_by < primary.newest_term_start:  # the client's map may predate a primary term (SAFETY 19)
+            return False
+        if not primary.active.issuperset(shards):
+            return False
+        if len(primary.waiting) >= REPLIES_LIMIT:  # too many replies wait for their commits
+            return False
+        if writes and (primary.is_under_replicated(shards) or primary.is_full):
+            return False
+        needs_clock = uses_clock or state.storage.store.expiry.count > 0  # see `_lacks_clock`
+        if needs_clock and not state.cluster_ms:  # noqa: SIM103
+            return False
+        return True
 
     def execute(
         self, request: ClientRequest, reply: PendingReply, execute: Execute, *, is_background: bool = False
@@ -164,7 +172,8 @@ class Admission:
         """
         reply.is_undecided = False
         disk = self.state.wal.disk
-        if reply.writes and (disk.refuses_writes or disk.awaits_compaction) and self.is_served(request):
+        cannot_log = disk.refuses_writes or disk.awaits_compaction
+        if reply.writes and cannot_log and self.is_served(request):
             self._refuse_undurable(request, reply)
         else:
             self._execute_admitted(request, reply, execute)
@@ -181,16 +190,14 @@ class Admission:
             self.state.quotas.writer = request.client, request.batch
             session, admission = self.deduplicator.open_session(request, reply)
         record = session.records.get(request.batch) if session is not None else None
-        # In the common case every operation may be executed, so that they need not be checked one by one.
-        if (
-            self.admits_all(request.distinct_shards, request.routed_by, reply.writes, request.uses_clock)
-            and record is None
-            and admission == wire.OK
-            and not request.too_large
-        ):
-            waits = execute(request, reply, range(len(request.shards)))
+        is_admitted = self.admits_all(request.distinct_shards, request.routed_by, reply.writes, request.uses_clock)
+        is_new = record is None and admission == wire.OK
+        chosen: Sequence[int]
+        if is_admitted and is_new and not request.too_large:
+            chosen = range(len(request.shards))  # the common case, in which no operation needs a check of its own
         else:
-            waits = execute(request, reply, self._select_executable(request, reply, record, admission))
+            chosen = self._select_executable(request, reply, record, admission)
+        waits = execute(request, reply, chosen)
         if session is not None and admission == wire.OK:
             session.record(request.batch).attempt = reply.attempt
         self.primary.reply_after_commit(reply, waits)
@@ -207,7 +214,7 @@ class Admission:
         reply.values = [None] * count
         full = {peer for peer, stream in self.state.peers.outgoing.items() if stream.full}
         overtaken = self.deduplicator.find_overtaken(request, record, count)
-        clockless = self._lacks_clock(request)
+        lacks_clock = self._lacks_clock(request)
         if admission == wire.MAYBE and isinstance(request.op, bytes):
             record = None  # a duplicate gets no results: returning only some would reorder the rest
         reached: dict[Any, int] = {}
@@ -219,7 +226,8 @@ class Admission:
                 reply.set_status(position, wire.TOO_LARGE)
                 continue
             status = self._shard_status(shard, request.routed_by, full, writes=reply.writes)
-            status = status or (wire.NOT_READY if clockless else wire.OK)
+            if status == wire.OK and lacks_clock:
+                status = wire.NOT_READY
             if status == wire.OK and record is not None:
                 # Evaluate a failed condition again if it failed before an earlier operation on the key was executed.
                 after = reached.get(request.keys[position], 0)
@@ -229,7 +237,9 @@ class Admission:
             if status == wire.OK and position in overtaken:
                 self.state.counters["overtaken operations"] += 1
                 status = wire.OVERTAKEN
-            status = admission if admission == wire.MAYBE else status or admission
+            # The session's status comes last, except that no refusal of a duplicate is definite (SAFETY 25).
+            if status == wire.OK or admission == wire.MAYBE:
+                status = admission
             if status == wire.OK:
                 chosen.append(position)
                 if isinstance(request.op, bytes):
@@ -261,7 +271,9 @@ class Admission:
             return wire.THIN
         if writes and state.wal.disk.refuses_writes:
             return wire.BUSY  # a retry that has only shards of this node gets the error
-        if len(self.primary.waiting) >= REPLIES_LIMIT or (writes and not full.isdisjoint(group.receivers)):
+        if len(self.primary.waiting) >= REPLIES_LIMIT:  # too many replies wait for their commits
+            return wire.BUSY
+        if writes and not full.isdisjoint(group.receivers):  # a stream of the shard has no room for the write
             return wire.BUSY
         return wire.OK
 
@@ -284,9 +296,15 @@ class Admission:
             if admission == wire.MAYBE:
                 status = wire.MAYBE
             elif session is not None and admission == wire.OK:
-                session.record(request.batch).attempt = reply.attempt
-        positions = range(len(reply.shards)) if status == wire.NO_ROOM else ()
-        self.refuse(reply, status, busy=[at for at in positions if not _may_lack_room(request, at)])
+                self._record_refused_attempt(session, request, reply)
+        busy = []
+        if status == wire.NO_ROOM:
+            busy = [at for at in range(len(reply.shards)) if not _may_lack_room(request, at)]
+        self.refuse(reply, status, busy=busy)
+
+    def _record_refused_attempt(self, session: Session, request: ClientRequest, reply: PendingReply) -> None:
+        """Make a later copy of this attempt count as a duplicate, which is never executed (SAFETY 25)."""
+        session.record(request.batch).attempt = reply.attempt
 
     def _refuse_undurable(self, request: ClientRequest, reply: PendingReply) -> None:
         """Refuse a write that cannot be made durable. If an earlier attempt was executed, the outcome is unknown."""
@@ -299,13 +317,15 @@ class Admission:
             self.refuse_attempt(request, reply, wire.BUSY)
         else:
             details = limit_details(wire.NO_ROOM, self.memory)
-            reply.values = [[0, details] if request.op in operations.PACKED else details] * len(reply.shards)
+            value = [0, details] if request.op in operations.PACKED else details
+            reply.values = [value] * len(reply.shards)
             self.refuse_attempt(request, reply, wire.NO_ROOM)
 
     def _expects_handover(self, reply: PendingReply) -> bool:
         """Return whether a backup that can log may take over while the client still retries (SAFETY 70)."""
         state = self.state
-        if not state.now_ms < state.wal.refuses_since_ms + HANDOVER_MS < reply.deadline_ms - MARGIN_MS:
+        handover_ms = state.wal.refuses_since_ms + HANDOVER_MS
+        if not state.now_ms < handover_ms < reply.deadline_ms - MARGIN_MS:
             return False
         entries = state.map.shards
         members = state.map.members
@@ -335,4 +355,5 @@ def _may_lack_room(request: ClientRequest, position: int) -> bool:
 
 def _has_deletes(request: ClientRequest) -> bool:
     """Return whether a request must not get NO_ROOM. Clients take any final status of a delete for a missing key."""
-    return not operations.DELETES.isdisjoint(request.op if isinstance(request.op, bytes) else (request.op,))
+    ops = request.op if isinstance(request.op, bytes) else (request.op,)
+    return not operations.DELETES.isdisjoint(ops)
