@@ -120,8 +120,8 @@ def test_node_that_starts_over_forgets_the_last_rest():
 
 
 CASES = [
-    (Node, "step", "self.manager_link.is_idle and (last_rest", "(last_rest", active_node_notices_throttling),
-    (Node, "step", " and frames == last_rest[0]", "", request_ends_idle_mode),
+    (Node, "step", "self.manager_link.is_idle and ", "", active_node_notices_throttling),
+    (ManagerFrames, "accept_repeated_rest", "frames != last_frames", "False", request_ends_idle_mode),
     (Node, "step", "not state.timer.is_due(now_ms) and ", "", requested_tick_runs),
     (Node, "step", " and now_ms < self.next_wake_ms", "", queued_request_is_executed),
     (ManagerFrames, "_on_rest", "header.map_version == self.state.map.version", "True", newer_map_is_requested_again),

@@ -85,7 +85,9 @@ class ManagerFrames:
             self._on_manager_restart()
         self.wal.record_features(self.manager_link.features)
         digest = welcome.settings.get(users.SETTING, 0)
-        self.state.users.on_manager_digest(digest if type(digest) is int else users.UNDECIDED, is_welcome=True)
+        if type(digest) is not int:
+            digest = users.UNDECIDED
+        self.state.users.on_manager_digest(digest, is_welcome=True)
         self.state.clock.is_shared = features.SHARED_TIME in self.manager_link.features
         self.state.may_send_suffixes = features.APPEND_SUFFIX in self.manager_link.features
         self.state.may_use_job_lanes = features.JOB_LANES in self.manager_link.features
@@ -133,9 +135,19 @@ class ManagerFrames:
         rest = read(Rest, frame)
         if header.map_version == self.state.map.version:  # otherwise each repetition must request the newer map
             self.last_rest = [(source, frame)], rest
-        self.accept_rest(rest)
+        self._accept_rest(rest)
 
-    def accept_rest(self, rest: Rest) -> None:
+    def accept_repeated_rest(self, frames: Sequence[tuple[Address, bytes]]) -> bool:
+        """If the frames of a step only repeat the last REST, accept it without decoding them, and return True."""
+        if self.last_rest is None:
+            return False
+        last_frames, rest = self.last_rest
+        if frames != last_frames:
+            return False
+        self._accept_rest(rest)
+        return True
+
+    def _accept_rest(self, rest: Rest) -> None:
         """Enter idle mode, or extend it."""
         if self.manager_link.record_manager_frame(rest.manager_boot, self.state.now_ms):
             self._on_manager_restart()

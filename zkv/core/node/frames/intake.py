@@ -79,15 +79,17 @@ class Intake:
     def reject(self, source: Address, frame: bytes, error: Exception) -> None:
         """Drop and count an invalid frame. Such errors are the sender's; a bug in this node raises AssertionError."""
         state = self.state
-        state.counters["forbidden frames" if isinstance(error, Forbidden) else "malformed frames"] += 1
+        counter = "forbidden frames" if isinstance(error, Forbidden) else "malformed frames"
+        state.counters[counter] += 1
         state.stats.rejections.add(source, frame, state.now_ms)
-        if isinstance(source, bytes) and (refusal := protocol_refusal(frame)):
-            state.outbox.send_frame(source, refusal)
+        if isinstance(source, bytes):
+            refusal = protocol_refusal(frame)
+            if refusal:
+                state.outbox.send_frame(source, refusal)
         with suppress(Malformed):
             if wire.decode_header(frame).kind == wire.REQUEST:
-                state.outbox.send(
-                    source, Refused(wire.first_number(frame), code_of(error), str(error)[: wire.REASON_CHARS])
-                )
+                reason = str(error)[: wire.REASON_CHARS]
+                state.outbox.send(source, Refused(wire.first_number(frame), code_of(error), reason))
 
     def _check_client(self, source: ClientRoute, header: wire.Header) -> wire.Header | None:
         """Check that a client may send this frame (SAFETY 38), and return its header with the client's id at this node.
