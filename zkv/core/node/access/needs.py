@@ -93,11 +93,13 @@ def _scans(rights: Rights, request: ClientRequest) -> ClientRequest:
     """Like `_prefixes`, but a frozen scan of the empty prefix or of `EPHEMERAL_LIST` spans all namespaces."""
     prefixes = []
     for prefix, scan_id in zip(request.keys, request.values or (), strict=True):
-        is_frozen = scan_id & (1 << wire.SCAN_MODE_BITS) - 1 == wire.SCAN_FROZEN
+        mode = scan_id & ((1 << wire.SCAN_MODE_BITS) - 1)
+        is_frozen = mode == wire.SCAN_FROZEN
         if is_frozen and prefix == EPHEMERAL_LIST:
             prefixes.append(ConfinedPrefix.of(prefix, rights.readable))
         else:
-            rights.check_namespace(None if is_frozen and not prefix else owner_of_prefix(prefix), False)
+            namespace = None if is_frozen and not prefix else owner_of_prefix(prefix)
+            rights.check_namespace(namespace, False)
             prefixes.append(prefix)
     return request._replace(keys=prefixes)
 

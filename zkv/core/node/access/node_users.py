@@ -52,7 +52,8 @@ class NodeUsers:
         if len(opened) < share_of(OPEN_TRANSACTIONS) or not self.table.has_several:
             return False
         shard, transaction = split_internal(key)
-        if int.from_bytes(tag := transaction[:TAG_BYTES]) not in self.rights:
+        tag = transaction[:TAG_BYTES]
+        if int.from_bytes(tag) not in self.rights:
             return False
         start = internal_key(shard, tag)
         return sum(other.startswith(start) for other in opened) >= share_of(OPEN_TRANSACTIONS)
@@ -67,7 +68,9 @@ class NodeUsers:
             for name, user in self.table.users.items()
         }
         changed = {user for user, had in before.items() if self.rights.get(user) is not had}
-        return changed if old.shared_secrets == self.table.shared_secrets else changed | {SHARED}
+        if old.shared_secrets != self.table.shared_secrets:
+            return changed | {SHARED}
+        return changed
 
     def on_manager_digest(self, digest: int, *, is_welcome: bool) -> None:
         """Record the digest in a frame of the manager. Only a WELCOME shows whether the table is decided."""

@@ -43,6 +43,7 @@ class Rights:
             tuple(map(prefix_of, names - {UNNAMED})) if len(names) <= FEW_NAMESPACES else ()
             for names in (self.readable, self.writable)
         ]
+        """The prefixes of the readable and of the writable namespaces, so that `writes` is the index."""
         self._client_ids: dict[int, int] = {}
 
     def covers(self, key: str | bytes, writes: bool) -> bool:

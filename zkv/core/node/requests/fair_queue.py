@@ -140,14 +140,22 @@ class FairQueue:
         is_batch = header.kind == wire.BATCH
         sender = header.sender if is_batch else source
         size = len(frame) + FRAME_BYTES
-        lane = self._batches if is_batch else self._small if len(frame) <= wire.SMALL_BYTES else self._large
+        if is_batch:
+            lane = self._batches
+        elif len(frame) <= wire.SMALL_BYTES:
+            lane = self._small
+        else:
+            lane = self._large
         waiting = self._sizes.get(sender, 0)
-        if self._bytes + size > WAITING_BYTES or (waiting and waiting + size > SENDER_BYTES):
+        if self._bytes + size > WAITING_BYTES:
             return False
-        if not is_batch and (
-            self._bytes > WAITING_BYTES - SENDER_BYTES or len(lane.queues.get(sender, ())) >= WAITING_FRAMES
-        ):
+        if waiting and waiting + size > SENDER_BYTES:  # a single frame may exceed the sender's limit
             return False
+        if not is_batch:
+            if self._bytes > WAITING_BYTES - SENDER_BYTES:  # the remainder is reserved for batches
+                return False
+            if len(lane.queues.get(sender, ())) >= WAITING_FRAMES:
+                return False
         if has_several_users and self._shares.lacks_room(user_of(source), WAITING_BYTES - SENDER_BYTES):
             return False
         self._shares.add(user_of(source), size)

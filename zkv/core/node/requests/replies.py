@@ -141,14 +141,15 @@ class PendingReply:
         for index, entry in enumerate(self.entries):
             if entry is not ABSENT:
                 before = size
-                size = size + size_of_stored(entry)
+                size += size_of_stored(entry)
                 if before and size > MAX_REPLY_BYTES:
                     self.set_status(index, wire.BUSY)
 
     def withhold(self) -> None:
         """Discard all results, so that the client has to retry."""
         count = len(self.versions)
-        self.statuses = bytearray((wire.MAYBE if self.writes else wire.BUSY,)) * count
+        status = wire.MAYBE if self.writes else wire.BUSY
+        self.statuses = bytearray((status,)) * count
         self.versions = [0] * count
         self.values = None
         self.entries = None

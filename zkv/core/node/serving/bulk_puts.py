@@ -84,7 +84,8 @@ class BulkPuts:
         if quota is None and memory.policies.quotas:  # one of several quotas may refuse its keys
             rows = [row for row in rows if memory.policies.quota_of(row[0]) is None]
         quota_bytes = 0 if quota is None else sum(size_in_quota(key, value) for key, value, _ in rows)
-        return Growth(namespace, quota_bytes, sum(memory.size_of_new(*row) for row in rows) if memory.limited else 0)
+        memory_bytes = sum(memory.size_of_new(*row) for row in rows) if memory.limited else 0
+        return Growth(namespace, quota_bytes, memory_bytes)
 
     def _waits(self, shards: Sequence[int], growth: Growth | None) -> bool:
         """Return whether a put must keep waiting. If not, the caller executes it."""
@@ -94,7 +95,9 @@ class BulkPuts:
             # Frames have queued up behind the previous put and its deletes, so this step is left to them.
             self._take_step(self.primary.counter)
             return True
-        if (growth is not None and self._evicts_for(growth)) or self._has_lagging_backup(shards, self._counter):
+        if growth is not None and self._evicts_for(growth):
+            return True
+        if self._has_lagging_backup(shards, self._counter):
             return True
         self._take_step(None)
         return False

@@ -47,9 +47,13 @@ class CacheGrants:
         state = self.state
         leases = self.state.cache_leases
         namespace = owner_of(key)
-        key_lease_ms = self.key_lease_ms(entry[2]) if self._may_hold(shard, key, entry) else 0
-        wants_lease = key_lease_ms > 0 or (since and namespace not in renewed)
-        if not (wants_lease and (node_lease_ms := leases.lease_ms(namespace))):
+        _, value, expires_ms = entry
+        key_lease_ms = self.key_lease_ms(expires_ms) if self._may_hold(shard, key, entry) else 0
+        wants_renewal = since and namespace not in renewed
+        if key_lease_ms <= 0 and not wants_renewal:
+            return result
+        node_lease_ms = leases.lease_ms(namespace)
+        if not node_lease_ms:
             return result
         is_held = key_lease_ms > 0 and leases.hold(
             namespace, key, key_lease_ms, state.storage.limit_bytes, is_shared=state.users.table.has_several
@@ -60,19 +64,23 @@ class CacheGrants:
         if node_lease is not None:
             renewed.add(namespace)
         if is_held:
-            return new_tuple(LeasedResult, (entry[1], key_lease_ms, node_lease))
+            return new_tuple(LeasedResult, (value, key_lease_ms, node_lease))
         return result if node_lease is None else new_tuple(LeasedResult, (result, 0, node_lease))
 
     def _may_hold(self, shard: int, key: Key, entry: Entry) -> bool:
+        """Return whether a client may get a key lease for an entry."""
         version, value, _ = entry
-        return (
-            self.is_quiet(shard, version)
-            and self.is_committed(shard, version)
-            and not self.is_locked(shard, key)
-            and (value is not None or self.state.cache_leases.has_room_for_missing(key))
-            and not (value is SPILLED or is_header(value))
-            and not (exceeds(value, MAX_VALUE_BYTES) or exceeds(key, MAX_KEY_BYTES))
-        )
+        if not self.is_quiet(shard, version):
+            return False
+        if not self.is_committed(shard, version):
+            return False
+        if self.is_locked(shard, key):
+            return False
+        if value is None and not self.state.cache_leases.has_room_for_missing(key):
+            return False
+        if value is SPILLED or is_header(value):  # the entry does not hold the value itself
+            return False
+        return not (exceeds(value, MAX_VALUE_BYTES) or exceeds(key, MAX_KEY_BYTES))
 
     def is_quiet(self, shard: int, version: int) -> bool:
         """Return whether an entry was not written recently. If it was, it will probably be written again."""

@@ -41,6 +41,11 @@ OVERTAKEN_BYTES: Final = 256 * 1024
 """Size limit for the values that a request reads and then overwrites, if they are to be stored for its retries."""
 
 
+def _is_outdated(result: NoOpResult, after: int) -> bool:
+    """Return whether an operation that changed nothing saw its key before that had reached the version `after`."""
+    return result.version < after
+
+
 class Deduplicator:
     """Recognises retries and duplicates of writes at a primary, and stores what their replies need."""
 
@@ -66,8 +71,11 @@ class Deduplicator:
             return session, wire.MAYBE
         status = wire.BUSY if session is None else admission_status(session, batch)
         if status == wire.BUSY:
-            reply.busy_ms = SESSION_RETRY_MS if session is None else reply.busy_ms
-            reply.busy_cause = cause if session is None else TOO_MANY_WRITES
+            if session is None:
+                reply.busy_ms = SESSION_RETRY_MS
+                reply.busy_cause = cause
+            else:
+                reply.busy_cause = TOO_MANY_WRITES
             status = sessions.record_refusal(client, batch, reply.attempt, reply.deadline_ms)
         return session, status
 
@@ -116,8 +124,10 @@ class Deduplicator:
         """Return whether this attempt at a batch, or a later attempt, has already been handled."""
         session = self.state.storage.sessions.find(client)
         record = session.records.get(batch) if session is not None else None
+        if record is not None and attempt <= record.attempt:
+            return True
         refused = self.state.storage.sessions.refused_attempts.get((client, batch))
-        return (record is not None and attempt <= record.attempt) or (refused is not None and attempt <= refused[0])
+        return refused is not None and attempt <= refused[0]
 
     def replay_result(
         self, reply: PendingReply, request: ClientRequest, record: BatchRecord, position: int, after: int
@@ -140,7 +150,7 @@ class Deduplicator:
                 reply.set_status(position, wire.OVERTAKEN)
             return True
         stored_result = record.noop_results.get(index)
-        if stored_result is None or stored_result.version < after:
+        if stored_result is None or _is_outdated(stored_result, after):
             return False
         assert reply.values is not None
         reply.versions[position] = reply.seen[position] = stored_result.version

@@ -61,9 +61,11 @@ class DeferredRequests:
         self._bytes = 0
         self._shares = Shares()
         self._pace = Pace(state, state.client_load)
-        self._scanner, self._scanned_ms = 0, -inf
+        self._scanner = 0
+        self._scanned_ms = -inf
         """The client and the time of the last scan that was paced."""
-        self._flusher, self._flushed_ms = 0, -inf
+        self._flusher = 0
+        self._flushed_ms = -inf
         """The same for the last delete that has followed a scan of its client."""
 
     def tick(self, work_queue: FairQueue) -> float:
@@ -150,7 +152,8 @@ class DeferredRequests:
 
     def record_scan(self, client: int) -> None:
         """Record that a scan is being executed, which may delay the next one."""
-        self._scanner, self._scanned_ms = client, self.state.now_ms
+        self._scanner = client
+        self._scanned_ms = self.state.now_ms
         self._pace.begin()
 
     def is_flushing(self, client: int) -> bool:
@@ -161,7 +164,8 @@ class DeferredRequests:
         """Add a request to the load of the clients, unless it is a flush that deletes what it has just listed."""
         is_scanning = request.client == self._scanner and self.state.now_ms < self._scanned_ms + WINDOW_MS
         if is_scanning and request.op in operations.DELETES and len(request.keys) > 1:
-            self._flusher, self._flushed_ms = request.client, self.state.now_ms
+            self._flusher = request.client
+            self._flushed_ms = self.state.now_ms
             if not self._scans:  # a gateway's other deletes must not keep postponing a scan
                 self._pace.begin(writes=True)
         else:

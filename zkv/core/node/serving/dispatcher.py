@@ -166,7 +166,9 @@ class Dispatcher:
         # The recall comes first, so that its wait runs during that for earlier writes.
         leases = self.state.cache_leases
         dumps = self.scans.dumps
-        free_ms = self.recall(request) if leases.is_active and reply.writes else -inf
+        free_ms = -inf
+        if leases.is_active and reply.writes:
+            free_ms = self.recall(request)
         if request.client in self.order.by_client and self.admission.waits_for_earlier_writes(request, reply):
             return
         if free_ms > self.state.now_ms:
@@ -233,7 +235,7 @@ class Dispatcher:
         """Convert TTLs to expiry times in cluster time. Raises `Malformed` if a TTL is too long."""
         if max(ttls, default=0) > TTL_LIMIT_MS and not all(map(is_valid, ttls)):
             raise Malformed(f"TTL of {max(ttls)} ms exceeds the maximum of {TTL_LIMIT_MS} ms")
-        expiries = {ttl: ttl and expiry_of(ttl, self.state.cluster_ms) for ttl in set(ttls)}
+        expiries = {ttl: expiry_of(ttl, self.state.cluster_ms) if ttl else 0 for ttl in set(ttls)}
         return list(map(expiries.__getitem__, ttls)) if any(ttls) else None
 
     def _handle_deferred(self, arrival: QueuedFrame) -> None:

@@ -188,18 +188,13 @@ class Executor:
         of_puts = [shards[at] for at in puts]
         versions = self.primary.next_versions(of_puts)
         for at, version in zip(puts, versions, strict=True):
-            reply.versions[at], entries[at] = version, ABSENT  # a put returns only its version
-        self._write(
-            waits,
-            request,
-            puts if request.indices is None else [request.indices[at] for at in puts],
-            of_puts,
-            versions,
-            [keys[at] for at in puts],
-            [values[at] for at in puts],
-            None,
-            None if expiries is None else [expiries[at] for at in puts],
-        )
+            reply.versions[at] = version
+            entries[at] = ABSENT  # a put returns only its version
+        indices = puts if request.indices is None else [request.indices[at] for at in puts]
+        put_keys = [keys[at] for at in puts]
+        put_values = [values[at] for at in puts]
+        put_expiries = None if expiries is None else [expiries[at] for at in puts]
+        self._write(waits, request, indices, of_puts, versions, put_keys, put_values, None, put_expiries)
 
     def _try_bulk_delete(self, waits: dict[ReplicaGroup, int], reply: PendingReply, request: ClientRequest) -> bool:
         """Delete the keys in bulk if they are distinct and every delete succeeds. Otherwise only return False."""
@@ -231,7 +226,7 @@ class Executor:
         meets_locks: bool,
     ) -> None:
         """Execute the chosen operations one at a time. Each sees the effects of those before it."""
-        (versions, values) = reply.columns()
+        versions, values = reply.columns()
         shards = reply.shards
         keys = request.keys
         effects = _Effects()
@@ -286,29 +281,29 @@ class Executor:
         shard = reply.shards[position]
         key = request.keys[position]
         entry = self._current_entry(shard, key, effects.entries)
-        version = entry[0]
-        if (locks.by_shard or state.cache_leases.is_active) and 0 < entry[2] <= state.cluster_ms:
+        version, old_value, old_expires_ms = entry
+        if (locks.by_shard or state.cache_leases.is_active) and _has_expired(old_expires_ms, state.cluster_ms):
             return _BUSY  # only a lock or a cache can have kept it (SAFETY 44, 63)
         if op in operations.NEEDS_VALUE:
             # The value is spilled and the disk queue is full, or this request has already copied too many bytes.
-            if entry[1] is SPILLED or effects.copied_bytes > MAX_REPLY_BYTES:
+            if old_value is SPILLED or effects.copied_bytes > MAX_REPLY_BYTES:
                 return _BUSY
-            effects.copied_bytes += size_of(entry[1])
+            effects.copied_bytes += size_of(old_value)
         value = request.values[position] if request.values else None
         operand = request.operands[position] if request.operands else 0
         until_ms = request.expiries[position] if request.expiries else 0
         arguments = value, operand, until_ms, state.settings.value_limit_bytes, state.cluster_ms
         outcome = operations.EVALUATIONS[op](*entry, wire.new_tuple(Arguments, arguments))
         if outcome.status == wire.UNMET and op in operations.DELETES and key not in effects.entries:
-            outcome = self._delete_for_flush(op, shard, key, entry[1], operand)
+            outcome = self._delete_for_flush(op, shard, key, old_value, operand)
         if op == operations.RENEW:
             self.memory.evictor.protected.record_renewal(shard, key, until_ms)
         if op not in operations.BLIND_WRITES:
             reply.seen[position] = version
         if outcome.changes and self.memory.is_active:
-            outcome = self._admit(reply, op, shard, key, entry[1:], outcome, effects)
+            outcome = self._admit(reply, op, shard, key, (old_value, old_expires_ms), outcome, effects)
         if outcome.changes:
-            if op == operations.APPEND and self._has_short_form(entry[1]):
+            if op == operations.APPEND and self._has_short_form(old_value):
                 effects.suffixes[len(effects.positions)] = version, value
             (version,) = self.primary.next_versions((shard,))
             effects.entries[key] = version, outcome.value, outcome.expires_ms
@@ -355,18 +350,24 @@ class Executor:
             in_quota = quota.growth(shard, key, old, new)
             unapplied = effects.quota_growths.get(quota, 0)
             is_exempt = in_quota > 0 and quota.admit_for_worker(unapplied + in_quota, excess_of(key))
-            if not quota.has_room(unapplied + in_quota) and (refusal := memory.veto(quota, in_quota, growth, {key})):
-                reply.busy_cause = WAITS_FOR_ROOM
-                return Outcome(refusal)
-            if not is_exempt and (refusal := quota.admit(in_quota, {key}, unapplied=unapplied)):
-                reply.busy_cause = WAITS_FOR_QUOTA
-                return Outcome(refusal)
+            if not quota.has_room(unapplied + in_quota):
+                refusal = memory.veto(quota, in_quota, growth, {key})
+                if refusal:
+                    reply.busy_cause = WAITS_FOR_ROOM
+                    return Outcome(refusal)
+            if not is_exempt:
+                refusal = quota.admit(in_quota, {key}, unapplied=unapplied)
+                if refusal:
+                    reply.busy_cause = WAITS_FOR_QUOTA
+                    return Outcome(refusal)
         if memory.limited:
             excess = WHOLE_EXCESS if op == operations.TOUCH else excess_of(key)
             is_exempt = memory.may_use_last_tenth(effects.grown_bytes + growth, excess)
-            if not is_exempt and (refusal := memory.admit(growth, {key}, unapplied=effects.grown_bytes)):
-                reply.busy_cause = WAITS_FOR_ROOM
-                return Outcome(refusal)
+            if not is_exempt:
+                refusal = memory.admit(growth, {key}, unapplied=effects.grown_bytes)
+                if refusal:
+                    reply.busy_cause = WAITS_FOR_ROOM
+                    return Outcome(refusal)
             effects.grown_bytes += growth
         if quota:
             effects.quota_growths[quota] = unapplied + in_quota
@@ -407,7 +408,8 @@ class Executor:
         batch = request.batch
         watermark = request.watermark
         part = WritesPart(client, batch, watermark, indices, shards, versions, keys, values, results, expiries)
-        self.primary.write(waits, part, shorten(part, suffixes) if suffixes else None, updated)
+        short_form = shorten(part, suffixes) if suffixes else None
+        self.primary.write(waits, part, short_form, updated)
 
     def _depend_on_versions(
         self, waits: dict[ReplicaGroup, int], shards: Sequence[int], shown: Iterable[tuple[int, int]]
@@ -424,6 +426,11 @@ class Executor:
                     counter = version - base
                     if counter > waits.get(group, 0):
                         waits[group] = counter
+
+
+def _has_expired(expires_ms: int, cluster_ms: int) -> bool:
+    """Return whether an entry's expiry has passed. An expiry of 0 stands for never."""
+    return 0 < expires_ms <= cluster_ms
 
 
 def _omit_spilled(reply: PendingReply) -> None:

@@ -44,12 +44,18 @@ class Guard:
         if not users.is_current:
             return 0
         if route.user == SHARED:
-            is_allowed = users.table.shared_secrets and not (op in operations.WRITES and isinstance(route, ReaderRoute))
-            return claimed if is_allowed else 0
+            if not users.table.shared_secrets:
+                return 0
+            if op in operations.WRITES and isinstance(route, ReaderRoute):
+                return 0
+            return claimed
         rights = users.rights.get(route.user)
-        if rights is None or not (
-            rights.covers(key, op in operations.WRITES) if op in needs.ON_ONE_KEY else op in operations.STEPS
-        ):
+        if rights is None:
+            return 0
+        if op in needs.ON_ONE_KEY:
+            if not rights.covers(key, op in operations.WRITES):
+                return 0
+        elif op not in operations.STEPS:
             return 0
         return rights.client_id(claimed)
 
@@ -75,8 +81,10 @@ class Guard:
     def record_refusal(self, route: ClientRoute, request: ClientRequest, deadline_ms: float, denied: Denied) -> None:
         """Count a request that was refused."""
         stats = self.state.stats
-        stats.rejections.counts["read-only" if str(denied) == ONLY_READS else "denied"] += 1
-        stats.refusals.add(route.name or SHARED_NAME, None if type(denied) is LockDenied else str(denied))
+        kind = "read-only" if str(denied) == ONLY_READS else "denied"
+        stats.rejections.counts[kind] += 1
+        reason = None if type(denied) is LockDenied else str(denied)
+        stats.refusals.add(route.name or SHARED_NAME, reason)
         if request.writes:
             latest_ms = self.state.now_ms + 2 * self.state.settings.timeout_limit_ms
             self._refused_writes.append((request.client, request.batch, request.attempt, min(deadline_ms, latest_ms)))

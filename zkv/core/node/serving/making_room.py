@@ -28,7 +28,9 @@ def make_room(memory: MemoryLimit, request: ClientRequest, chosen: Sequence[int]
     """Evict entries if the chosen operations need room. Return whether all of their puts are admitted."""
     keys = request.keys
     policies = memory.policies
-    if not (chosen and request.writes) or (request.values is None and request.expiries is None):
+    if not chosen or not request.writes:
+        return True
+    if request.values is None and request.expiries is None:  # it brings nothing to store
         return True
     overhead = MAX_ENTRY_OVERHEAD * len(keys)
     bound = size_of_all(request.values or ()) + size_of_all(keys) + overhead
@@ -80,18 +82,21 @@ def expected_writes(state: NodeState, request: ClientRequest, chosen: Sequence[i
         if op not in operations.WRITES or (store.locks.by_shard and store.locks.blocks(shard, key, writes=True)):
             continue
         entry = written.get(key) or unpack_entry(store.entry(shard, key))
-        new = request.values[at] if request.values else None, request.expiries[at] if request.expiries else 0
+        _, old_value, old_expires_ms = entry
+        value = request.values[at] if request.values else None
+        expires_ms = request.expiries[at] if request.expiries else 0
         if op != operations.PUT:
             if op in operations.NEEDS_VALUE:
-                if entry[1] is SPILLED or copied_bytes > MAX_REPLY_BYTES:
+                if old_value is SPILLED or copied_bytes > MAX_REPLY_BYTES:
                     continue
-                copied_bytes += size_of(entry[1])
+                copied_bytes += size_of(old_value)
             operand = request.operands[at] if request.operands else 0
             limit_bytes = state.settings.value_limit_bytes
-            arguments = operations.Arguments(new[0], operand, new[1], limit_bytes, state.cluster_ms)
+            arguments = operations.Arguments(value, operand, expires_ms, limit_bytes, state.cluster_ms)
             outcome = operations.EVALUATIONS[op](*entry, arguments)
             if not outcome.changes:
                 continue
-            new = outcome.value, outcome.expires_ms
-        written[key] = -1, *new  # no condition can name the version that it will get
-        yield at, (shard, key, entry[1:], new)
+            value = outcome.value
+            expires_ms = outcome.expires_ms
+        written[key] = -1, value, expires_ms  # no condition can name the version that it will get
+        yield at, (shard, key, (old_value, old_expires_ms), (value, expires_ms))

@@ -182,7 +182,8 @@ class ShardScan:
         if not self._copy.is_complete:
             return 0
         if self._unlearned is not None:
-            self._members.learn(items := list(islice(self._unlearned, LEARNED_PER_SORTED * max_cost)))
+            items = list(islice(self._unlearned, LEARNED_PER_SORTED * max_cost))
+            self._members.learn(items)
             if len(items) == LEARNED_PER_SORTED * max_cost:
                 return max_cost
             self._unlearned = None
@@ -214,7 +215,9 @@ class ShardScan:
         """Return whether a frozen scan returns a key of its snapshot."""
         if type(key) is bytes and is_internal(key):
             return key in self._members
-        return (self._selects is None or self._selects(key)) and (type(key) is str or not is_subscribers(key))
+        if self._selects is not None and not self._selects(key):
+            return False
+        return type(key) is str or not is_subscribers(key)
 
     def _distribute(self, rows: list[Ranked]) -> None:
         parts = self._parts
@@ -266,7 +269,9 @@ class ShardScan:
         return keys, entries, None, examined
 
     def _size_of(self, keys: Sequence[Key], entries: Sequence[StoredEntry]) -> int:
-        return size_of_all(keys) + (0 if self.mode == wire.SCAN_KEYS else self._overflow.size_of_all(entries))
+        if self.mode == wire.SCAN_KEYS:
+            return size_of_all(keys)
+        return size_of_all(keys) + self._overflow.size_of_all(entries)
 
     def _look_up(self, table: TableView, rows: list[Ranked], cluster_ms: int) -> tuple[Sequence[Key], Sequence[Any]]:
         """Return the keys of those rows that exist, and their entries."""
@@ -319,21 +324,26 @@ class UnsortedScan(ShardScan):
         first = cursor % 2**INDEX_BITS
         cost = 0
         is_full = False
-        while not is_full and (count := min(PAGE_KEYS - len(keys), max_keys - cost)) >= 1:
+        while not is_full:
+            count = min(PAGE_KEYS - len(keys), max_keys - cost)
+            if count < 1:
+                break
             while True:
                 more_keys, more_entries, more_cost = self._select(table, first, count, cluster_ms)
                 size = self._size_of(more_keys, more_entries)
                 if count == 1 or (size <= max_bytes and more_cost <= max_keys):
                     break
-                count, is_full = count // 2, True  # the values are large, or hold many members
+                count //= 2  # the values are large, or hold many members
+                is_full = True
             keys += more_keys
             entries += more_entries
-            first = first + count
-            cost = cost + more_cost
-            max_bytes = max_bytes - size
+            first += count
+            cost += more_cost
+            max_bytes -= size
             if not self._copy.columns(first, 1)[0]:
                 return keys, entries, None, cost
-            is_full |= max_bytes <= 0 or 2 * len(keys) > min(PAGE_KEYS, max_keys)  # the next chunk would be small
+            if max_bytes <= 0 or 2 * len(keys) > min(PAGE_KEYS, max_keys):  # the next chunk would be small
+                is_full = True
         return keys, entries, self._tag << INDEX_BITS | first, cost
 
     def _select(self, table: TableView, first: int, count: int, cluster_ms: int) -> tuple[list[Key], list[Any], int]:
@@ -350,7 +360,9 @@ class UnsortedScan(ShardScan):
             chosen = [is_live and self._is_selected(key) for key, is_live in zip(keys, chosen, strict=True)]
         keys = list(compress(keys, chosen))
         entries = list(compress(entries, chosen))
-        return keys, entries, cost + (count_inline_members(entries) if self.lists_members else 0)
+        if self.lists_members:
+            cost += count_inline_members(entries)
+        return keys, entries, cost
 
 
 def _frozen_selection(prefix: Any, *, is_dump: bool) -> Callable[[Key], bool] | None:
@@ -454,7 +466,8 @@ class Scans:
         if scan is None:
             if cursor and scan_id & wire.ANY_ORDER:
                 return 0, Page([], next=0)  # the cursor may be an index into a copy that is gone
-            if not self._make_room(user) or (scan := self._start(client, shard, prefix, cursor, scan_id)) is None:
+            scan = self._start(client, shard, prefix, cursor, scan_id, user)
+            if scan is None:
                 return 0, retry_page
             scan.user = user
         table = state.storage.store.view(shard)
@@ -497,10 +510,11 @@ class Scans:
     def _take(self, name: tuple[int, int, int], prefix: Key, cursor: int) -> ShardScan | None:
         """Remove an open scan, and return it if it can serve a request."""
         scan = self._scans.pop(name, None)
-        (_, scan_id, shard) = name
+        _, scan_id, shard = name
         if scan is None or scan.epoch != self.state.map.shards[shard].epoch:
             return None
-        if type(scan) is ShardScan and cursor and scan_id & wire.ANY_ORDER and cursor not in scan.last_cursors:
+        may_be_index = cursor and scan_id & wire.ANY_ORDER
+        if type(scan) is ShardScan and may_be_index and cursor not in scan.last_cursors:
             return None  # the cursor may be an index from a node that has learned of the feature earlier
         return scan if scan.can_continue(prefix, cursor) else None
 
@@ -514,7 +528,9 @@ class Scans:
             is_empty = prefix == EPHEMERAL_LIST and not self._protected.ephemeral_keys(shard)
         else:
             is_empty = not shards_to_scan(store, (shard,), prefix)
-        return page_of([], None if mode == wire.SCAN_KEYS else []) if is_empty else None
+        if not is_empty:
+            return None
+        return page_of([], None if mode == wire.SCAN_KEYS else [])
 
     def _with_collections(self, scan: ShardScan, shard: int, page: Page, entries: Sequence[StoredEntry]) -> Page:
         """Return the page of `entries` with its collections in the form that the scan's client needs."""
@@ -524,19 +540,15 @@ class Scans:
             return page._replace(values=with_stand_ins(self.state.settings, scan.prefix, page.values))
         return page
 
-    def _start(self, client: int, shard: int, prefix: Key, cursor: int, scan_id: int) -> ShardScan | None:
+    def _start(self, client: int, shard: int, prefix: Key, cursor: int, scan_id: int, user: int | None) -> ShardScan | None:
         """Return a new scan, or None if it must wait. Unless it is frozen, it needs a copy of only the keys."""
+        if not self._make_room(user):
+            return None
         mode = scan_id & _MODE_MASK
         is_dump = bool(scan_id & wire.FOR_DUMP)
-        copier = self.state.storage.store.copier
         is_frozen = mode == wire.SCAN_FROZEN
-        if prefix == EPHEMERAL_LIST:
-            source = self.dumps.present(shard, copier.copy_of(self._protected.ephemeral_keys(shard)))
-        elif is_frozen and is_dump and (pinned := self.dumps.snapshot(client, shard, prefix)):
-            source = pinned
-        elif copy := self._copy_entries(shard, prefix, is_dump) if is_frozen else self._copy_keys(shard, prefix):
-            source = self.dumps.present(shard, copy)
-        else:
+        source = self._find_source(client, shard, prefix, is_frozen=is_frozen, is_dump=is_dump)
+        if source is None:
             return None
         is_unsorted = scan_id & wire.ANY_ORDER and mode != wire.SCAN_COUNT and prefix != EPHEMERAL_LIST
         if is_unsorted and features.TABLE_ORDER in self.state.used_features:
@@ -548,6 +560,23 @@ class Scans:
             entry_of = partial(self._protected.ephemeral_entry, shard)
             scan.read_instead((key, entry_of(key)) for key in source.copy.take_keys())
         return scan
+
+    def _find_source(self, client: int, shard: int, prefix: Key, *, is_frozen: bool, is_dump: bool) -> Snapshot | None:
+        """Return the snapshot that a new scan reads, or None if too many copies of the shard are waiting."""
+        if prefix == EPHEMERAL_LIST:
+            copier = self.state.storage.store.copier
+            return self.dumps.present(shard, copier.copy_of(self._protected.ephemeral_keys(shard)))
+        if is_frozen and is_dump:
+            pinned = self.dumps.snapshot(client, shard, prefix)
+            if pinned:
+                return pinned
+        if is_frozen:
+            copy = self._copy_entries(shard, prefix, is_dump)
+        else:
+            copy = self._copy_keys(shard, prefix)
+        if not copy:
+            return None
+        return self.dumps.present(shard, copy)
 
     def _copy_keys(self, shard: int, prefix: Key) -> TableCopy | None:
         """Begin a copy that has at least the keys with a prefix. Return None if too many copies are waiting."""

@@ -66,7 +66,10 @@ class KeyInterests:
         """Wake the interests in the keys of `part`."""
         for key in self.by_key.keys() & part.keys:
             self._wake(self.by_key.pop(key))
-        if self.readers and (keys := self.readers.keys() & part.keys):
+        if not self.readers:
+            return
+        keys = self.readers.keys() & part.keys
+        if keys:
             rows = dict(zip(part.keys, zip(part.shards, part.values, strict=True), strict=True))
             for key in filter(keys.__contains__, rows):
                 if not self._leaves_entries(key, rows):
@@ -80,14 +83,13 @@ class KeyInterests:
     def _leaves_entries(self, key: Key, rows: Mapping[Key, tuple[int, Any]]) -> bool:
         """Return whether a stream keeps its entries and its state in a write. `rows` maps keys to (shard, value)."""
         store = self.state.storage.store
-        (shard, value) = rows[key]
+        shard, value = rows[key]
         state_key = streams.state_key(shard, header_of(value))
-        return (
-            state_key is not None
-            and state_key not in rows
-            and state_key == streams.state_key(shard, header_of(store.value(shard, key)))
-            and store.version(shard, state_key) <= store.version(shard, key)  # an earlier part may have written it
-        )
+        if state_key is None or state_key in rows:  # the new value is no stream, or this write changes its state
+            return False
+        if state_key != streams.state_key(shard, header_of(store.value(shard, key))):  # it replaces another value
+            return False
+        return store.version(shard, state_key) <= store.version(shard, key)  # an earlier part may have written it
 
     def read(self, shard: int, key: Key, call: bytes | None) -> tuple[int, bytes | None] | None:
         """Return the version of a key and the packed result of `call`, or None if that needs an ordinary request."""
@@ -119,13 +121,16 @@ class KeyInterests:
         store = self.state.storage.store
         header = header_of(store.value(shard, key))
         present = store.version(shard, key)
-        if (
-            header is None
-            or (state_key := streams.state_key(shard, header)) is None
-            or not store.version(shard, state_key) <= version <= present
-            or wire.epoch_of(version) != wire.epoch_of(present)  # the shard may have been restored from a backup
-            or not _is_reader(call)
-        ):
+        if header is None:
+            return False
+        state_key = streams.state_key(shard, header)
+        if state_key is None:  # the collection is no stream
+            return False
+        if not store.version(shard, state_key) <= version <= present:
+            return False
+        if wire.epoch_of(version) != wire.epoch_of(present):  # the shard may have been restored from a backup
+            return False
+        if not _is_reader(call):
             return False
         verb, after, *others = read_call(call)
         before = others[0] if verb == "stream.read" else None
@@ -177,8 +182,17 @@ class KeyInterest(Interest):
             self._position = index.state.storage.store.positions[self._shard]
             is_late = self._call is not None and index.state.now_ms > self.changed_ms + LATE_MS
             self._result = None if is_late else index.read(self._shard, self.key, self._call)
-        is_committed = self._position <= index.watches.committed(self._shard)
-        return self._result if is_committed else UNCOMMITTED, len(self._result[1] or b"") if self._result else 0
+        size = 0
+        if self._result is not None:
+            _, packed = self._result
+            size = len(packed or b"")
+        if not self._is_committed(self._position):
+            return UNCOMMITTED, size
+        return self._result, size
+
+    def _is_committed(self, position: int) -> bool:
+        """Return whether the state that was read at this position of the shard is committed (SAFETY 55)."""
+        return position <= self._index.watches.committed(self._shard)
 
     def remove(self) -> None:
         others = self._by_key.get(self.key)

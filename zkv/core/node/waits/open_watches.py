@@ -40,13 +40,17 @@ class OpenWatches:
         if features.WATCH_PINS not in state.used_features or not shards:
             return {}
         apply_watches(state, state.boot, part._replace(shards=sorted(shards)))
-        for prefix in part.prefixes if part.are_open else ():
-            self.on_read(prefix)
+        if part.are_open:
+            for prefix in part.prefixes:
+                self.on_read(prefix)
         if state.wal.disk.holds_commits or primary.is_out_of_versions:
             return {}  # a watch only reads, and so must be able to start
         waits = {}
         for group in primary.groups:
-            if group.receivers and (own := group.shards & shards) and self._has_reserve(group):
+            if not group.receivers:
+                continue
+            own = group.shards & shards
+            if own and self._has_reserve(group):
                 primary.notify(group, part._replace(shards=sorted(own)))
                 waits[group] = primary.counter + 1
         if waits:

@@ -121,7 +121,7 @@ class PrefixInterest(Interest):
 
     def _find_first_suspects(self) -> None:
         """Make the shards suspect that may have had events before the watch was added."""
-        (shards, tokens, lasts) = map(list, self._behind)
+        shards, tokens, lasts = map(list, self._behind)
         self._behind = []
         spans: Iterable[tuple[int, int, int]] = zip(shards, tokens, lasts, strict=True)
         if len(shards) > FEW_SHARDS:
@@ -167,15 +167,18 @@ class PrefixInterest(Interest):
             found = watches.events_after(shard, self.key, token, last) if size < room_bytes else (token, None, 0)
             if found is None:
                 return None, 0  # an ordinary watch finds out whether the history or this node is at fault
-            rows.append((shard, *found[:2]))
-            size += found[2]
+            next_token, events, events_size = found
+            rows.append((shard, next_token, events))
+            size += events_size
         if size:
             return rows, size
         for shard, token, _ in rows:
             self._suspects[shard][0] = token
             if token >= self._suspects[shard][1]:
                 del self._suspects[shard]
-        return UNCOMMITTED if self._suspects else SILENT, 0
+        if self._suspects:
+            return UNCOMMITTED, 0
+        return SILENT, 0
 
     def remove(self) -> None:
         self._index.audiences.leave(self, self._audience)

@@ -87,10 +87,12 @@ class Subscriptions:
     def _subscription_for(self, client: int, poll: Poll, reply: PendingReply) -> Subscription | None:
         """Return the subscription that a poll continues, repeats or begins. Otherwise give the reply its status."""
         known = self._by_client.get(client)
-        if poll.boot == self.state.boot and known is not None and poll.epoch == known.epoch:
-            if poll.number == known.number + 1 or (poll.number == known.number and known.poll is not None):
+        is_for_this_boot = poll.boot == self.state.boot
+        has_later_epoch = known is None or poll.epoch > known.epoch
+        if is_for_this_boot and known is not None and poll.epoch == known.epoch:
+            if poll.number == known.number + 1 or self._repeats_held_poll(poll, known):
                 return known
-        elif poll.boot == self.state.boot and poll.number == 1 and (known is None or poll.epoch > known.epoch):
+        elif is_for_this_boot and has_later_epoch and poll.number == 1:
             if known is not None:
                 self._end(client)
             lacks_share = self.state.users.lacks_share(reply.route, self._client_shares, WAITING_CLIENTS)
@@ -106,6 +108,10 @@ class Subscriptions:
         self.state.counters["polls without their subscription"] += 1
         reply.set_status(0, wire.GONE)
         return None
+
+    def _repeats_held_poll(self, poll: Poll, known: Subscription) -> bool:
+        """Return whether a poll is the retry of one that has no reply yet. The results of a lost reply are gone."""
+        return poll.number == known.number and known.poll is not None
 
     def _add(self, subscription: Subscription, row: Sequence[Any]) -> None:
         name, kind, key, *details = row
@@ -124,9 +130,11 @@ class Subscriptions:
         if kind == ITEM:
             interest = ItemInterest(subscription, (name, key, details[0] if details else None), shards[0], self._lines)
         elif kind == PREFIX:
-            interest = PrefixInterest(subscription, (name, key, details[0], details[1]), self._prefixes)
+            tokens = details[1]
+            interest = PrefixInterest(subscription, (name, key, shards, tokens), self._prefixes)
         else:
-            interest = KeyInterest(subscription, (name, key, details[0], details[1]), shards[0], self._keys)
+            version, call = details[:2]
+            interest = KeyInterest(subscription, (name, key, version, call), shards[0], self._keys)
         subscription.interests[name] = interest
         if subscription.round is not None and interest in subscription.due:
             subscription.round.unexamined.append(interest)
@@ -203,15 +211,18 @@ class Subscriptions:
             del self.awake[subscription]
             was_unfinished = subscription.round is not None  # so it may have missed a commit
             self._serve(subscription)
-            is_behind |= was_unfinished or subscription.round is not None
+            if was_unfinished or subscription.round is not None:
+                is_behind = True
         self._keys.results.clear()
         watches.found.clear()
         return self.state.now_ms if is_behind and self.awake else self._sweep_ms
 
     def _lose(self, shards: set[int]) -> None:
         self._prefixes.forget(shards)
+        if not shards:
+            return
         bits = sum(1 << shard for shard in shards)
-        for subscription in self._by_client.values() if shards else ():
+        for subscription in self._by_client.values():
             for interest in subscription.interests.values():
                 if interest.is_in(bits):
                     interest.is_lost = True
@@ -232,10 +243,10 @@ class Subscriptions:
                 self.awake[subscription] = None
 
     def _due_ms(self, subscription: Subscription) -> float:
-        needs_marks = (
-            subscription.poll is not None and subscription.marks and subscription.marked_writes != self._writes
-        )
-        return min(subscription.until_ms, subscription.marked_ms + WAIT_MS if needs_marks else inf)
+        has_outdated_marks = subscription.marks and subscription.marked_writes != self._writes
+        if subscription.poll is not None and has_outdated_marks:
+            return min(subscription.until_ms, subscription.marked_ms + WAIT_MS)
+        return subscription.until_ms
 
     def _sweep_by(self, due_ms: float) -> None:
         self._sweep_ms = min(self._sweep_ms, max(due_ms, self.state.now_ms + SWEEP_MS))
@@ -259,7 +270,9 @@ class Subscriptions:
             if current.results or subscription.refused or now_ms >= self._due_ms(subscription):
                 self._watches.work += current.size // BYTES_PER_WORK
                 wants_marks = current.has_events or now_ms >= subscription.marked_ms + WAIT_MS
-                marks = self._marks(subscription, current) if wants_marks and current.is_complete() else None
+                marks = None
+                if wants_marks and current.is_complete():
+                    marks = self._marks(subscription, current)
                 self._reply(subscription, current.results, marks)
             elif subscription.due:
                 subscription.wake()  # any commit may complete a result
@@ -284,7 +297,8 @@ class Subscriptions:
                 del subscription.due[interest]
             elif result is not UNCOMMITTED:
                 results.append((interest.id, result))
-                current.has_events |= type(interest) is PrefixInterest
+                if type(interest) is PrefixInterest:
+                    current.has_events = True
                 self._remove(interest)
         return True
 

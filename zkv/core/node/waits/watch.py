@@ -153,22 +153,24 @@ class Watches:
         wait_ms = {wire.WATCH_NO_WAIT: 0.0, wire.WATCH_IDLE_POLL: wire.IDLE_POLL_MS}.get(ack, WAIT_MS)
         until_ms = min(state.now_ms + wait_ms, reply.deadline_ms - MARGIN_MS)
         poll = Poll(reply, prefixes, tokens, watches, until_ms)
-        used_ms = state.now_ms + (ack == wire.WATCH_IDLE_POLL) * wait_ms
+        used_ms = state.now_ms
+        if ack == wire.WATCH_IDLE_POLL:
+            used_ms += wait_ms
         self.track(dict(zip(reply.shards, tokens, strict=True)), used_ms)
         if watches is not None:
             self._use_pins(poll, watches, used_ms)
-        if (
-            self._collect_events(poll, self._changed_shards(poll))
-            or len(self._polls) >= POLLS_LIMIT
-            or state.users.lacks_share(reply.route, self._shares, POLLS_LIMIT)
-            or until_ms <= state.now_ms
-        ):
+        has_events = self._collect_events(poll, self._changed_shards(poll))
+        if has_events or self._lacks_room(reply.route) or until_ms <= state.now_ms:
             self._send_reply(poll)
         else:
             self._polls[poll] = None
             self._shares.add(user_of(reply.route))
             self._timeout_ms = min(self._timeout_ms, until_ms)
         self.found.clear()
+
+    def _lacks_room(self, route: Address) -> bool:
+        """Return whether too many requests are waiting, in total or of the user of this connection."""
+        return len(self._polls) >= POLLS_LIMIT or self.state.users.lacks_share(route, self._shares, POLLS_LIMIT)
 
     def _use_pins(self, poll: Poll, watches: Sequence[int], used_ms: float) -> None:
         """Track the whole history where a watch continues from its pin, and pin it where its token is still valid."""
@@ -214,7 +216,8 @@ class Watches:
             storage = self.state.storage
             pairs = zip(picker(shards)(storage.store.positions), storage.history.floors(shards), strict=True)
             tokens = [position if position > floor else floor for position, floor in pairs]
-            self._last_query, self._last_tokens = query, (tokens, wire.pack_u64(tokens))
+            self._last_tokens = tokens, wire.pack_u64(tokens)
+            self._last_query = query
         return self._last_tokens
 
     def take_polls(self, is_ended: Callable[[Address], bool]) -> list[PendingReply]:
@@ -245,7 +248,8 @@ class Watches:
             self._has_left = True
             self.primary.deactivated = set()
         is_continued = bool(self._round)
-        if not is_continued and (history.touched or self._has_left or state.now_ms >= self._timeout_ms):
+        needs_round = history.touched or self._has_left or state.now_ms >= self._timeout_ms
+        if needs_round and not is_continued:
             self._begin_round()
         if self._round:
             self._continue_round()
@@ -331,19 +335,22 @@ class Watches:
         verified, so it is refused only if its epoch has not begun or if the shard is known to be restored.
         """
         state = self.state
-        return track.has(token) or (
-            token > track.floor
-            and token & wire.COUNTER_MASK < COUNTER_BASE
-            and wire.epoch_of(token) <= state.map.shards[shard].epoch
-            and shard not in state.storage.history.restored
-        )
+        if track.has(token):
+            return True
+        may_be_of_earlier_release = token > track.floor and token & wire.COUNTER_MASK < COUNTER_BASE
+        if not may_be_of_earlier_release:
+            return False
+        return wire.epoch_of(token) <= state.map.shards[shard].epoch and shard not in state.storage.history.restored
 
     def _collect_events(self, poll: Poll, shards: Iterable[int]) -> bool:
         """Add the new events of `shards` to the reply. Return whether there were any."""
         has_events = False
         room = REPLY_BYTES
         for shard in shards:
-            if room > 0 and (size := self._collect_shard_events(poll, shard, poll.places[shard])):
+            if room <= 0:
+                continue
+            size = self._collect_shard_events(poll, shard, poll.places[shard])
+            if size:
                 has_events = True
                 room -= size
         return has_events
@@ -354,9 +361,11 @@ class Watches:
         prefix = poll.prefixes[index]
         token = poll.tokens[index]
         found = self.events_after(shard, prefix, token)
-        if not found and poll.watches and (track := self.open.track_from(poll.watches[index], prefix, shard, token)):
-            self.state.counters["watches continued from their pins"] += 1
-            found = self._search(track, prefix, token, self.committed(shard), inf)
+        if not found and poll.watches:
+            track = self.open.track_from(poll.watches[index], prefix, shard, token)
+            if track:
+                self.state.counters["watches continued from their pins"] += 1
+                found = self._search(track, prefix, token, self.committed(shard), inf)
         if found is None:
             reply.set_status(index, wire.GONE)
             reply.versions[index] = self.state.storage.history.floor(shard)
@@ -396,7 +405,8 @@ class Watches:
             self.work += 1
             token = event.version
             key: Any = event.key
-            if type(key) is kind and key.startswith(prefix) and not key.startswith(hidden) and is_shown(prefix, key):
+            has_prefix = type(key) is kind and key.startswith(prefix)
+            if has_prefix and not key.startswith(hidden) and is_shown(prefix, key):
                 found.append(event)
                 size += 1 + size_of(event.key) + size_of(event.value)
                 if size >= REPLY_BYTES or len(found) >= REPLY_EVENTS:

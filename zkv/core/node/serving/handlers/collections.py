@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import chain, repeat
 from typing import Any, Final
@@ -38,7 +38,9 @@ class CollectionHandler(PrimaryHandler):
             validation.check_tagged_keys(self.state.settings, request)
         validation.check_values(request)
         cluster_ms = self.state.cluster_ms
-        ttls = repeat(0) if request.expiries is None else [ms and max(ms - cluster_ms, 1) for ms in request.expiries]
+        ttls: Iterable[int] = repeat(0)  # 0 stands for no expiry
+        if request.expiries is not None:
+            ttls = [max(expires_ms - cluster_ms, 1) if expires_ms else 0 for expires_ms in request.expiries]
         values: list[Any] = list(
             map(partial(read_collection_ops, request.op), request.keys, request.values or (), ttls)
         )

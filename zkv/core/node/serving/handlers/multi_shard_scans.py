@@ -142,9 +142,8 @@ class MultiScanHandler(RequestHandler):
             served = [shard for shard in shards if shard not in omitted] if omitted else shards
             # Listing a small shard costs less than sorting it for pages. Its values, or deleting its keys, cost more.
             is_cheap = mode != wire.SCAN_ENTRIES and not self.deferred.is_flushing(request.client)
-            result, left, examined = self._scan_shards(
-                served, prefix, mode, room, 2 * SMALL_SCAN_KEYS if is_cheap else 0
-            )
+            first_keys = 2 * SMALL_SCAN_KEYS if is_cheap else 0
+            result, left, examined = self._scan_shards(served, prefix, mode, room, first_keys)
             self.scans.examined += examined
             room -= examined
             omitted.update(left)
@@ -229,8 +228,11 @@ class MultiScanHandler(RequestHandler):
         left = []
         for shard, keys in found.items():
             entries = store.entries_in(shard, keys) if mode != wire.SCAN_KEYS else []
-            size = size_of_all(keys) + (size_of_all_stored(entries) if with_values else 0)
-            if size > room or (with_values and store.spilled_bytes and any(map(location_of, entries))):
+            size = size_of_all(keys)
+            if with_values:
+                size += size_of_all_stored(entries)
+            may_need_disk = with_values and store.spilled_bytes
+            if size > room or (may_need_disk and any(map(location_of, entries))):
                 left.append(shard)
             else:
                 room -= size
@@ -239,4 +241,6 @@ class MultiScanHandler(RequestHandler):
                 if mode & wire.WITH_VERSIONS:
                     versions += store.collections.listed_versions(shard, keys, entries)
         page = page_of(page_keys, page_entries if with_values else None)
-        return with_versions(page, versions) if mode & wire.WITH_VERSIONS else page, left
+        if mode & wire.WITH_VERSIONS:
+            page = with_versions(page, versions)
+        return page, left

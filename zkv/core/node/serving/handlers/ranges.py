@@ -50,17 +50,27 @@ def select(store: Store, shard: int, request: ClientRequest, position: int) -> S
     low = request.keys[position]
     partition = partition_prefix(low)
     high = partition + request.values[position]
-    (limit, reverse) = divmod(request.operands[position], 2)
+    limit, reverse = divmod(request.operands[position], 2)
     limit = min(limit, PAGE_KEYS)
     keys = store.index.select(shard, low, high, limit, reverse=bool(reverse))
     entries = zip(keys, store.entries_in(shard, keys), strict=True)
     sizes = list(accumulate(len(key) + size_of_stored(entry) + spilled_length(entry) for key, entry in entries))
     count = max(1, sum(size <= REPLY_BYTES for size in sizes))
-    if count >= len(keys) < limit:
+    if _is_last_page(count, len(keys), limit):
         return Selection(keys, low, high, None, max(sizes, default=0))
     last = keys[count - 1]
-    low, high = (last, high) if reverse else (low, last + b"\0")
-    return Selection(keys[:count], low, high, (low if reverse else high)[len(partition) :], sizes[count - 1])
+    if reverse:
+        low = last
+        bound = low
+    else:
+        high = last + b"\0"  # the first key after `last`
+        bound = high
+    return Selection(keys[:count], low, high, bound[len(partition) :], sizes[count - 1])
+
+
+def _is_last_page(fitting: int, found: int, limit: int) -> bool:
+    """Return whether all keys that were found fit into the page, and the limit cannot have hidden further ones."""
+    return fitting >= found and found < limit
 
 
 class RangeHandler(PrimaryHandler):
@@ -86,11 +96,12 @@ class RangeHandler(PrimaryHandler):
 
     def _is_blocked(self, request: ClientRequest) -> bool:
         store = self.state.storage.store
-        return any(
-            shard in self.primary.active and store.locks.blocks_range(shard, *select(store, shard, request, at)[1:3])
-            for at, shard in enumerate(request.shards[:CHECKED_RANGES])
-            if shard in store.locks.by_shard
-        )
+        for at, shard in enumerate(request.shards[:CHECKED_RANGES]):
+            if shard in store.locks.by_shard and shard in self.primary.active:
+                selection = select(store, shard, request, at)
+                if store.locks.blocks_range(shard, selection.low, selection.high):
+                    return True
+        return False
 
     def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[ReplicaGroup, int]:
         """Read a page for each of the chosen ranges, while the reply has room."""

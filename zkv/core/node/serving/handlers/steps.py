@@ -49,7 +49,8 @@ class StepHandler(PrimaryHandler):
         if not _evaluates(request.op, steps):
             return request._replace(values=steps)
         uses_clock = any(op.ttl_ms or op.op == operations.TTL for step in steps for op in step.ops)
-        uses_clock |= request.op == operations.LOCK  # the first part fixes the time for all
+        if request.op == operations.LOCK:
+            uses_clock = True  # the first part fixes the time for all
         return request._replace(values=steps, uses_clock=uses_clock)
 
     def serve(self, request: ClientRequest, reply: PendingReply) -> None:
@@ -102,8 +103,10 @@ def _evaluates(op: int | bytes, steps: Sequence[TransactionStep]) -> bool:
 
 def logged_key(request: ClientRequest) -> Any:
     """Return the first key that a validated step uses, for the slow log. Its own key means nothing to an operator."""
-    step = request.values[0] if request.values and request.op in operations.TAKES_VALUE else None
-    named = step and (step.ops or step.reads)
+    if not request.values or request.op not in operations.TAKES_VALUE:
+        return request.keys[0]
+    step = request.values[0]
+    named = step.ops or step.reads
     return named[0].key if named else request.keys[0]
 
 

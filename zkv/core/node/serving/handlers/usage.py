@@ -44,10 +44,11 @@ class UsageHandler(RequestHandler):
     def serve(self, request: ClientRequest, reply: PendingReply) -> None:
         """Reply at once, with one result for each shard of which this node is the primary."""
         state = self.state
-        (_, values) = reply.columns()
+        _, values = reply.columns()
         census = self._reporter.latest_census() if request.op == operations.USAGE else None
         for at, (shard, key) in enumerate(zip(request.shards, request.keys, strict=True)):
-            if shard not in self.primary.active or (not state.cluster_ms and state.storage.store.expiry.count):
+            lacks_clock = not state.cluster_ms and state.storage.store.expiry.count > 0
+            if shard not in self.primary.active or lacks_clock:
                 is_primary = shard < len(state.map.shards) and state.map.shards[shard].primary == state.boot
                 reply.set_status(at, wire.NOT_READY if is_primary else wire.MOVED)
             elif request.op == operations.SIZE:

@@ -89,13 +89,13 @@ class WatchHandler(PrimaryHandler):
 
         Starting a watch needs leases, and so does a retry, whose first attempt may have gone to a former primary.
         """
-        return not (
-            request.ack == wire.WATCH_IDLE_POLL
-            and request.attempt == 1
-            and request.routed_by == self.state.map.version
-            and self.primary.active.issuperset(request.shards)
-            and wire.NOW not in (request.operands or ())
-        )
+        if request.ack != wire.WATCH_IDLE_POLL:
+            return True
+        if request.attempt != 1:
+            return True
+        if request.routed_by != self.state.map.version or not self.primary.active.issuperset(request.shards):
+            return True  # the request may be at the wrong node
+        return wire.NOW in (request.operands or ())  # it starts a watch
 
     def serve(self, request: ClientRequest, reply: PendingReply) -> None:
         """Let a request wait for events if all of its shards are served here, and otherwise say which are not."""
@@ -158,7 +158,7 @@ class WatchHandler(PrimaryHandler):
 
     def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[ReplicaGroup, int]:
         """Reply with the tokens of the chosen shards, and with no events."""
-        (versions, _) = reply.columns()
+        versions, _ = reply.columns()
         tokens = request.operands or ()
         starts = [at for at in chosen if tokens[at] == wire.NOW]
         waits = self._watches.open.open_rows(_ids_of(request), request.keys, request.shards, starts)
