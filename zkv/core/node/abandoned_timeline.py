@@ -51,7 +51,9 @@ def is_spare(old: ShardMap, new: ShardMap, recovered: RecoveredShards, shard: in
     is_backfill = recovered.former_boots.isdisjoint(own.replicas) and wire.epoch_of(position) < own.epoch
     joined = (member.name for boot, member in new.members.items() if boot not in old.members)
     is_replaced = new.has_replica_up(theirs) and theirs.created_epoch == own.created_epoch
-    return is_backfill and is_replaced and not recovered.is_assigned(theirs) and old.name_of(own.primary) in joined
+    if not is_backfill or not is_replaced or recovered.is_assigned(theirs):
+        return False
+    return old.name_of(own.primary) in joined
 
 
 def is_awaited(old: ShardMap, new: ShardMap, recovered: RecoveredShards, shard: int, position: int) -> bool:
@@ -124,7 +126,8 @@ class BatchRewriter:
         if self._new.descends_from(version):
             return frame
         seq, _ = wire.STREAM.unpack_from(frame, wire.HEADER.size)
-        parts = [kept for part in read_parts(frame) if (kept := _restricted(part, self._kept)) is not None]
+        restricted = [_restricted(part, self._kept) for part in read_parts(frame)]
+        parts = [part for part in restricted if part is not None]
         # The commit point is left out, because it may pass rows that the peer has not set aside yet (SAFETY 17).
         return wire.HEADER.pack(*fields, self._version) + wire.STREAM.pack(seq, 0) + packed_parts(parts)
 

@@ -215,7 +215,8 @@ class CacheLeases:
         """
         for key in keys:
             if key not in self._recalled:
-                if not self._has_room(namespace := owner_of(key)):
+                namespace = owner_of(key)
+                if not self._has_room(namespace):
                     continue  # there is no room to hold it either
                 self._add(namespace, key)
             self._mark(key, -inf)

@@ -80,8 +80,10 @@ class CopyKeeper:
                     adopted.add(shard)
             elif shard in stale.copies:
                 stale.loading.discard(shard)
-            elif (report := self._describe(old, shard)) and self.must_keep(shard, before, after):
-                leaving.append(report)
+            else:
+                report = self._describe(old, shard)
+                if report and self.must_keep(shard, before, after):
+                    leaving.append(report)
         stale.loading |= adopted
         self._set_aside(leaving)
         if leaving or len(stale.copies) != count:
@@ -254,6 +256,9 @@ class CopyKeeper:
         sizes = {shard: copy.memory.bytes for shard, copy in self._stale.copies.items() if copy.memory}
         excess_bytes = storage.used_bytes + sum(sizes.values()) - storage.limit_bytes
         for shard, size in sizes.items():
-            if excess_bytes > 0 and size and not self._is_lost(shard) and shard not in self._stale.loading:
+            if excess_bytes <= 0 or not size:
+                continue
+            is_needed = self._is_lost(shard) or shard in self._stale.loading
+            if not is_needed:
                 storage.drop_stale(shard)
                 excess_bytes -= size

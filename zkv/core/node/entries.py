@@ -278,11 +278,8 @@ def count_inline_members(entries: Sequence[StoredEntry]) -> int:
 def _join_parts(entries: Sequence[StoredEntry], part: slice) -> bytes:
     """Return the same part of each entry, joined. Raises TypeError if some entry is a tuple."""
     count = len(entries)
-    if (
-        count >= _MIN_ROWS
-        and (width := len(entries[0])) == len(entries[-1])
-        and VALUE_OFFSET + 2 <= width <= _MAX_ROW_BYTES
-    ):
+    width = len(entries[0]) if count >= _MIN_ROWS else 0  # too few entries are not treated as rows
+    if VALUE_OFFSET + 2 <= width <= _MAX_ROW_BYTES and width == len(entries[-1]):
         rows = b"".join(entries)  # type: ignore[arg-type]
         # If each row has the header of a bytes value that fills it, then the next entry begins with the next row.
         headers = rows[VALUE_OFFSET::width] + rows[VALUE_OFFSET + 1 :: width]
@@ -347,8 +344,18 @@ def surplus_of(entry: StoredEntry) -> int:
     is_extension = type(value) is ExtType
     if is_extension:
         value = value.data
-    length = len(value.encode() if type(value) is str and not value.isascii() else value)
-    head_bytes = is_extension + (2 if length < 2**8 else 3 if length < 2**16 else 5)  # of MessagePack
+    if type(value) is str and not value.isascii():
+        value = value.encode()
+    length = len(value)
+    # MessagePack puts a marker and a length of 1, 2 or 4 bytes before the value, and also the code of an extension.
+    if length < 2**8:
+        head_bytes = 2
+    elif length < 2**16:
+        head_bytes = 3
+    else:
+        head_bytes = 5
+    if is_extension:
+        head_bytes += 1
     return size_of_stored(entry) - SPILLED_ENTRY_BYTES - head_bytes - length
 
 

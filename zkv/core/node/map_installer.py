@@ -72,11 +72,11 @@ class MapInstaller:
             return
         if len(new.shards) != state.settings.shards:
             raise Malformed(f"invalid map: {len(new.shards)} shards, but the settings specify {state.settings.shards}")
-        if old.version and (objection := self._objection_to(new)):
+        objection = self._objection_to(new) if old.version else None
+        if objection:
             self.manager_link.trouble = f'{objection}: see "Diverged maps" in docs/operating/troubleshooting.md'
             return
-        # Send entries under the map they were created in: a batch's map version implies the epochs of its entries.
-        self.primary.flush()
+        self._flush_under_old_map()
         everything = range(len(new.shards))
         candidates = everything if delta is None else sorted(delta.shards)
         # Compare whole entries: a manager that has missed changes may have reused an epoch for a different entry.
@@ -92,8 +92,10 @@ class MapInstaller:
         state.set_map(new)
         state.peers.leases.set_duration(state.settings.lease_ms, new.version)
         if state.wal.exists:
-            use_delta = old.version and is_large(len(new.members), len(new.shards))
-            state.wal.add(MapChanged(delta.to_wire()) if delta and use_delta else MapInstalled(new.to_wire()))
+            if old.version and is_large(len(new.members), len(new.shards)) and delta:
+                state.wal.add(MapChanged(delta.to_wire()))
+            else:
+                state.wal.add(MapInstalled(new.to_wire()))
         self._change_roles(old, new, changed)
         self.takeovers.skip_dead_members()
         self.watches.on_map_changed()
@@ -101,6 +103,10 @@ class MapInstaller:
         state.peers.leases.on_map_installed(new.version)
         self.primary.refresh_leases()
         self._change_peers(old, new, changed)
+
+    def _flush_under_old_map(self) -> None:
+        """Send entries under the map they were created in: a batch's map version implies the epochs of its entries."""
+        self.primary.flush()
 
     def _objection_to(self, new: ShardMap) -> str | None:
         """Return why this node must keep its map instead of installing `new`, or None (SAFETY 30)."""
@@ -157,20 +163,15 @@ class MapInstaller:
             if self.recovered.on_shard_changed(shard, after, boot) or _must_clear_copy(boot, before, after):
                 cleared.add(shard)
             elif before is None and after.created_epoch > 1:
-                state.storage.history.begin(
-                    shard, state.storage.incarnation_floor(shard)
-                )  # history before the reset is unknown
+                # The history before the reset is unknown.
+                state.storage.history.begin(shard, state.storage.incarnation_floor(shard))
             was_primary = before is not None and before.primary == boot and not before.withheld
             if after.primary == boot and not after.withheld:
-                follows = before is not None and after.epoch == before.epoch + 1
                 suspended.add(shard)
-                stays = (
-                    was_primary
-                    and follows
-                    and before is not None
-                    and (self.takeovers.activated.get(shard) == before.epoch)
-                )
-                if not (was_primary and follows):
+                if before is not None and was_primary and _is_next_epoch(before, after):  # the primary term continues
+                    stays = self.takeovers.activated.get(shard) == before.epoch
+                else:
+                    stays = False
                     self.primary.term_start[shard] = new.version
                     self.primary.open_flushes.close_shards([shard])
                 begun.append((shard, stays))
@@ -240,19 +241,27 @@ class MapInstaller:
         state.storage.prune_tails()
 
 
+def _is_next_epoch(before: Shard, after: Shard) -> bool:
+    """Return whether no epoch lies between two entries. In such an epoch, another node may have been the primary."""
+    return after.epoch == before.epoch + 1
+
+
+def _was_reset(before: Shard, after: Shard) -> bool:
+    """Return whether a new incarnation of a shard has begun between two entries (SAFETY 33)."""
+    return after.created_epoch > before.epoch
+
+
 def _was_backfilled(boot: int, before: Shard | None, after: Shard) -> bool:
     """Return whether node `boot` has joined the set of a shard because the primary has reported it (SAFETY 22)."""
-    return (
-        before is not None
-        and boot in before.learners
-        and after.epoch == before.epoch + 1
-        and after.created_epoch <= before.epoch
-    )
+    if before is None or boot not in before.learners:
+        return False
+    return after.epoch == before.epoch + 1 and after.created_epoch <= before.epoch
 
 
 def _must_clear_copy(boot: int, before: Shard | None, after: Shard) -> bool:
     """Return whether node `boot` must clear its copy of a shard whose map entry has changed (SAFETY 20, 33)."""
     if before is None:
         return False  # this node has just started
-    left = boot not in after.replicas and (boot in before.replicas or boot in before.learners)
-    return left or boot in after.learners or after.created_epoch > before.epoch
+    had_copy = boot in before.replicas or boot in before.learners
+    has_left = had_copy and boot not in after.replicas
+    return has_left or boot in after.learners or _was_reset(before, after)

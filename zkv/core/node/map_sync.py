@@ -131,9 +131,9 @@ class MapSync:
         self._follower.pull(asked, self.state.now_ms)
 
     def _request_map(self, address: Address) -> None:
-        self.state.outbox.send(
-            address, MapPull(waits=True) if address == self._follower.relay.boot != MANAGER else MapPull()
-        )
+        is_relay = address == self._follower.relay.boot and address != MANAGER
+        pull = MapPull(waits=True) if is_relay else MapPull()
+        self.state.outbox.send(address, pull)
 
     def _relay_map(self) -> None:
         for source, request_header in self._follower.take_due_pulls(self.state.map):
@@ -149,8 +149,9 @@ class MapSync:
         stash = self._stash
         now_ms = self.state.now_ms
         while stash and stash[0][0] <= now_ms - STASH_MS:
-            self._stash_bytes -= len(stash.popleft()[2])
-        # Byte 3 of the header is the message kind. A frame that does not fit is dropped, and its sender retries.
+            _, _, expired = stash.popleft()
+            self._stash_bytes -= len(expired)
+        # A frame that does not fit is dropped, and its sender retries.
         part = 0.75 if frame[wire.KIND_OFFSET] == wire.REQUEST else 1.0  # reserve the remainder for peers
         if len(stash) < part * STASH_LIMIT and self._stash_bytes + len(frame) <= part * STASH_BYTES:
             stash.append((now_ms, source, frame))

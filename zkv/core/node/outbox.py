@@ -42,15 +42,22 @@ class Outbox:
 
     def send_packed(self, to: Address, kind: int, packed: bytes) -> None:
         """Queue a message whose body is already packed."""
-        target = 0 if isinstance(to, bytes) else to if to > PUBLISH else self._manager_boot
+        if isinstance(to, bytes):  # a route names no boot id
+            target = 0
+        elif to > PUBLISH:  # the boot id of a peer
+            target = to
+        else:  # MANAGER or PUBLISH
+            target = self._manager_boot
         context = self._context
         header = HEADER.pack(MAGIC, PROTOCOL, kind, context.map.cluster, context.boot, target, context.map.version)
         self.frames.append((to, header + packed))
 
     def send_reply(self, reply: PendingReply) -> None:
         """Queue a REPLY with as many of its values as the size limits allow."""
-        if self._wal.disk.refuses_writes and reply.writes and (reply.statuses is None or wire.OK in reply.statuses):
-            return  # executed before the WAL failed; the client retries or reports an unknown outcome (SAFETY 34)
+        if self._wal.disk.refuses_writes and reply.writes:
+            has_executed = reply.statuses is None or wire.OK in reply.statuses
+            if has_executed:
+                return  # the WAL has failed since; the client retries or reports an unknown outcome (SAFETY 34)
         if (
             reply.entries
             and isinstance(reply.route, DirectRoute)

@@ -68,7 +68,9 @@ class ClientLoad:
             requests = self.requests / windows
             if requests > QUIET_REQUESTS:
                 requests = max(requests, DECAY * min(self._previous_requests, FULL_LOAD_REQUESTS))
-            self._previous_requests, self._since_ms, self.requests = requests, self._context.now_ms, 0
+            self._previous_requests = requests
+            self._since_ms = self._context.now_ms
+            self.requests = 0
 
     def end_slices(self, now_ms: float) -> None:
         """Record that the step of the running slices has ended at `now_ms`."""
@@ -107,7 +109,11 @@ class ClientLoad:
         """Return the time from the start of a slice that took `took_ms` to that of the next."""
         load = min(self.recent_requests / FULL_LOAD_REQUESTS, 1) if self.is_busy else 0
         rest_ms = min(kinds * took_ms * load * (1 / MIN_SHARE - 1), MAX_REST_MS)
-        return took_ms + rest_ms * (WRITE_WEIGHT if writes else 1) if rest_ms else 0.0
+        if not rest_ms:
+            return 0.0
+        if writes:
+            rest_ms *= WRITE_WEIGHT
+        return took_ms + rest_ms
 
 
 class Pace:
@@ -134,7 +140,8 @@ class Pace:
         """
         load = self._load
         self._writes = writes
-        self.due_ms = self._context.now_ms + max(load.interval_ms(load.slice_ms), BACKLOGGED_MS if is_backlogged else 0)
+        least_ms = BACKLOGGED_MS if is_backlogged else 0
+        self.due_ms = self._context.now_ms + max(load.interval_ms(load.slice_ms), least_ms)
         if load.is_busy:
             load.running.add(self)
 

@@ -50,7 +50,8 @@ class PlannedStop:
         state = self.state
         if state.is_stopping:
             return
-        state.is_stopping, self._until_ms = True, state.now_ms + handover_ms(state.settings)
+        state.is_stopping = True
+        self._until_ms = state.now_ms + handover_ms(state.settings)
         self._awaits_leader = awaits_leader
         if awaits_leader:
             self._until_ms += min(ELECTION_FACTOR * state.settings.dead_ms, ELECTION_LIMIT_MS)
@@ -65,9 +66,13 @@ class PlannedStop:
         link = self.manager_link
         if not state.is_stopping:
             return False
-        is_possible = features.PLANNED_STOPS in link.features and state.boot in state.map.members
-        lacks_manager = link.is_cut_off(state.now_ms) and not self._awaits_leader
-        return self.is_confirmed or not is_possible or lacks_manager or state.now_ms >= self._until_ms
+        if self.is_confirmed:
+            return True
+        if features.PLANNED_STOPS not in link.features or state.boot not in state.map.members:
+            return True  # no handover is possible
+        if link.is_cut_off(state.now_ms) and not self._awaits_leader:
+            return True  # no manager would carry it out
+        return state.now_ms >= self._until_ms
 
     def has_unreplicated_writes(self) -> bool:
         """Return whether this node may have the only copy of a write that it has acknowledged early."""

@@ -58,7 +58,8 @@ class NodeState(NodeContext):
 
     def reset(self, settings: ClusterSettings, cluster: int, *, keep_clock: bool) -> None:
         """Discard all data, and start with an empty map of `cluster`. Queued frames and WAL records are kept."""
-        self.settings, self.map = settings, ShardMap.empty(cluster)
+        self.settings = settings
+        self.map = ShardMap.empty(cluster)
         self.used_features = frozenset()
         if not keep_clock:
             self.clock = ClusterClock(settings.drift_margin)

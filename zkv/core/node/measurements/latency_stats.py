@@ -79,7 +79,8 @@ class LatencyStats:
         self._operations: Counter[int] = Counter()
         self._refusals: Counter[str] = Counter()
         self._requests: defaultdict[int, list[float]] = defaultdict(histogram)
-        self._waits, self._commits = histogram(), histogram()
+        self._waits = histogram()
+        self._commits = histogram()
         """Histograms of the time from arrival to execution and, for writes, from execution to the reply."""
         self._slowest: dict[int, list[tuple[float, float, float, int, int, int, Any, str | None]]] = {}
         """Minute -> min-heap of its slowest requests: (duration, wait, reply time, operation, count, serial
@@ -165,7 +166,10 @@ class LatencyStats:
             if len(slowest) < SLOWEST or took_ms > slowest[0][0]:
                 self._serial += 1
                 row = took_ms, executed_ms - arrived_ms, now_ms, op, count, self._serial, abbreviated(key), user
-                (heappush if len(slowest) < SLOWEST else heappushpop)(slowest, row)
+                if len(slowest) < SLOWEST:
+                    heappush(slowest, row)
+                else:
+                    heappushpop(slowest, row)
 
     def report(self, now_ms: float) -> dict[str, Any]:
         """Return the statistics in the format of a node's STATUS message (see docs/internals/protocol.md)."""

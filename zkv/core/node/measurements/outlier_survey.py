@@ -60,7 +60,8 @@ class OutlierSurvey:
             if not self._unmeasured:
                 self._sizes = _outliers(self._measured, self._measured[shard], store.bytes, MIN_BYTES)
         if context.now_ms >= self._due_ms:
-            self._due_ms, self._rates = context.now_ms + PAUSE_MS, _busy_shards(context, traffic)
+            self._due_ms = context.now_ms + PAUSE_MS
+            self._rates = _busy_shards(context, traffic)
             if store.bytes < MIN_BYTES:
                 self._sizes = {}
                 self._unmeasured = []

@@ -58,7 +58,9 @@ class Sampler:
 
     def take(self, key: Key, op: int) -> None:
         """Record the operation at which `countdown` ran out, and draw the distance to the next."""
-        self._samples.append((key if 4 * len(key) <= WHOLE_KEY_BYTES else abbreviated(key), op, self._gap))
+        if 4 * len(key) > WHOLE_KEY_BYTES:  # a character takes up to 4 bytes
+            key = abbreviated(key)
+        self._samples.append((key, op, self._gap))
         self._operations += self._gap
         gap = self._gap = max(self._least_gap, 1 + self._operations // SAMPLES_PER_SLOT)
         self._draws += 1
@@ -104,7 +106,8 @@ class Traffic:
     def add(self, op: int | bytes, keys: Sequence[Key], values: Sequence[Any] | None) -> None:
         """Count the operations of a valid request. A transaction's steps count as the operations in them."""
         if op not in _UNCOUNTED:
-            (self.singles if len(keys) == 1 else self._batches).add(keys, op)
+            sampler = self.singles if len(keys) == 1 else self._batches
+            sampler.add(keys, op)
         elif op in _EVALUATING:
             for step in values or ():
                 sampler = self.singles if len(step.ops) == 1 else self._batches
@@ -140,10 +143,11 @@ class Traffic:
             if op in operations.SHARD_READS:
                 continue  # the key of a scan is only a prefix
             name = partition_prefix(key) if op == operations.RANGE and is_tuple(key) else key  # type: ignore[arg-type]
-            counts = by_key.get(name)
+            counts = by_key.get(name)  # [reads, writes, samples]
             if counts is None:
                 counts = by_key[name] = [0, 0, 0]
-            counts[op in operations.WRITES] += weight
+            column = 1 if op in operations.WRITES else 0
+            counts[column] += weight
             counts[2] += 1
         significant = {
             key: [reads, writes]

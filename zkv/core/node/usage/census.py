@@ -111,7 +111,9 @@ class Census:
             # A large collection can fill the middle of the table. Removed members are in no index, so they are sampled.
             removed = sum(map(is_tombstone, store.entries_in(shard, filter(is_internal, sample[::REMOVED_STRIDE]))))
             weight = max(1.0, others / max(1, len(keys) + REMOVED_STRIDE * removed))
-        self.is_exact &= len(keys) == others or (stride == 1 and entries <= VISITED_ENTRIES)
+        has_visited_all = stride == 1 and entries <= VISITED_ENTRIES
+        if len(keys) != others and not has_visited_all:
+            self.is_exact = False
         yield SHARD_US + FILTERED_US * len(sample) + SKIPPED_US * min(entries, VISITED_ENTRIES)
         for first in range(0, len(keys), PORTION_KEYS):
             portion = keys[first : first + PORTION_KEYS]
@@ -122,8 +124,10 @@ class Census:
                     disk_bytes = spilled_length(entry) if store.spilled_bytes else 0
                     size = store.size_of_entry(key, entry) + disk_bytes
                     self._add(shard, key, weight, size, disk_bytes)
-                    (inline if header_in(entry) else found).append((size, shard, key))
-            self.values, self.collections = _largest(self.values, found), _largest(self.collections, inline)
+                    sized = inline if header_in(entry) else found
+                    sized.append((size, shard, key))
+            self.values = _largest(self.values, found)
+            self.collections = _largest(self.collections, inline)
             yield self._measured_us * len(portion)
 
     def _count_collections(self, shard: int, stride: int) -> Iterator[float]:
@@ -131,7 +135,8 @@ class Census:
         keys = self._sample(shard, names, stride)
         visited = min(len(names), VISITED_ENTRIES)
         weight = stride * len(names) / visited
-        self.is_exact &= weight == 1
+        if weight != 1:
+            self.is_exact = False
         yield SHARD_US + SKIPPED_US * visited
         for first in range(0, len(keys), PORTION_KEYS):
             portion = keys[first : first + PORTION_KEYS]
@@ -153,7 +158,8 @@ class Census:
         return list(islice(keys, xxh3_64_intdigest(shard.to_bytes(4), int(self.began_ms)) % stride, None, stride))
 
     def _add(self, shard: int, key: Key, weight: float, size: int, disk_bytes: int) -> None:
-        totals = self.namespaces[namespace := namespace_of(key)]
+        namespace = namespace_of(key)
+        totals = self.namespaces[namespace]
         totals[0] += weight
         totals[1] += weight * size
         totals[2] += weight * disk_bytes

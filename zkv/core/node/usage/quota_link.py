@@ -145,17 +145,21 @@ class QuotaLink:
     def on_allowances(self, manager_boot: int, message: Allowances) -> None:
         """Take the allowances that the manager has sent, unless they are outdated."""
         quotas = self._state.quotas
-        applied = (manager_boot, message.number)
-        is_repeated = manager_boot == self._applied[0] and message.number <= self._applied[1]
+        applied_boot, applied_number = self._applied
+        is_repeated = manager_boot == applied_boot and message.number <= applied_number
         if manager_boot != self._manager_link.manager_boot or is_repeated:
             return
-        self._applied, self._has_news = applied, True  # the manager waits for this to give the room to other nodes
+        self._applied = manager_boot, message.number
+        self._has_news = True  # the manager waits for this to give the room to other nodes
         if message.report < self._first_valid or message.digest != quotas.table.digest:
             return
         names = list(quotas.policies)
         allowances = {}
         for place, allowed_bytes, others_bytes, shrinks in zip(*message[3:], strict=True):
-            if place < len(names) and (name := names[place]) in quotas.allowances:
+            if place >= len(names):
+                continue
+            name = names[place]
+            if name in quotas.allowances:
                 least_bytes = 0 if shrinks else min(self._used_bytes(name), quotas.table.quotas[name])
                 allowances[name] = Allowance(max(allowed_bytes, least_bytes), others_bytes)
         self._granted.update(allowances)
@@ -188,7 +192,8 @@ class QuotaLink:
         rows = {name: self._row(name) for name in quotas.policies}
         is_idle = self._manager_link.is_idle and rows == self._reported
         is_repeat_due = state.now_ms >= self._reported_ms + REPEAT_MS and not is_idle
-        self._has_news |= is_wanted and rows != self._reported
+        if is_wanted and rows != self._reported:
+            self._has_news = True
         if is_repeat_due or self._has_news or any(self._is_urgent(name, row) for name, row in rows.items()):
             self._report(rows)
         return inf if rows == self._reported else self._reported_ms + REPEAT_MS
@@ -231,8 +236,11 @@ class QuotaLink:
     def _report(self, rows: dict[str, Usage]) -> None:
         state = self._state
         self._number += 1
-        self._reported, self._reported_ms, self._has_news = rows, state.now_ms, False
-        applied = self._applied[1] if self._applied[0] == self._manager_link.manager_boot else 0
+        self._reported = rows
+        self._reported_ms = state.now_ms
+        self._has_news = False
+        applied_boot, applied_number = self._applied
+        applied = applied_number if applied_boot == self._manager_link.manager_boot else 0
         counted, *columns = zip(*rows.values(), strict=True)
         state.outbox.send(
             MANAGER, QuotaReport(state.quotas.table.digest, self._number, applied, bytes(counted), *columns)
