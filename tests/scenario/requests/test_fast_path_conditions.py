@@ -87,7 +87,7 @@ CASES = {
         "is_under_replicated": {".primary._under_replicated": {0}},
         "needs_clock": {"ttls": wire.pack_u64([5]), ".state.cluster_ms": 0},
     },
-    "try_get": {"committed": GET | {"before": "uncommitted"}, "single_get_body": GET | {"stored": "x" * 100_000}},
+    "try_get": {"committed": GET | {"before": "uncommitted"}, "body is None": GET | {"stored": "x" * 100_000}},
     "try_gets": {
         "type(packed_shards)": GETS | {"shards": "abcd"},
         "len(packed_shards)": GETS | {"shards": wire.pack_u16([1])},
