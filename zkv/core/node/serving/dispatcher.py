@@ -47,7 +47,7 @@ from zkv.core.node.serving.handlers.steps import StepHandler
 from zkv.core.node.serving.handlers.usage import UsageHandler
 from zkv.core.node.serving.handlers.waits import PollHandler, WaitHandler
 from zkv.core.node.serving.handlers.watches import WatchHandler
-from zkv.core.node.serving.scan import Scans
+from zkv.core.node.serving.open_scans import Scans
 from zkv.core.node.usage.reporter import UsageReporter
 from zkv.core.node.waits.subscriptions import Subscriptions
 from zkv.core.node.waits.watch import Watches

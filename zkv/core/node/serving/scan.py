@@ -8,13 +8,14 @@ those of the whole shard copied (`storage.copies`). It distributes them into at 
 limited number per request, and sorts each part when a page needs it. A request that exhausts its budget before then
 gets no keys and the same cursor, and the client repeats it. This keeps a large shard from blocking other requests.
 
-The node keeps a scan's state while the client continues it. If the state is lost to a timeout or a failover, the next
-request starts a new scan from its cursor. A *frozen* scan reads a snapshot of the shard and reports the snapshot's
-position. A client that sees the position change restarts the shard. The snapshot of a dump may be an earlier copy of
-the shard (`zkv.core.node.execution.dump_barrier`). Only a frozen scan of all keys, or a dump's scan of a namespace,
-includes the members of collections.
+A *frozen* scan reads a snapshot of the shard and reports the snapshot's position. A client that sees the position
+change restarts the shard. The snapshot of a dump may be an earlier copy of the shard
+(`zkv.core.node.execution.dump_barrier`). Only a frozen scan of all keys, or a dump's scan of a namespace, includes the
+members of collections.
 
 Dumps and flushes can begin a shard again, and so need no cursor that outlives its scan. An `UnsortedScan` serves them.
+
+`open_scans` starts the scans of a node, and keeps them between requests.
 """
 
 from __future__ import annotations
@@ -27,34 +28,20 @@ from itertools import compress, islice, repeat
 from operator import itemgetter
 from typing import Any, Final
 
-from zkv.core import features
 from zkv.core.gateway_keys import is_subscribers
 from zkv.core.keys import EPHEMERAL_LIST, any_special, is_internal
 from zkv.core.namespaces import ConfinedPrefix, hidden_from, is_same_prefix, is_shown, split
-from zkv.core.node.collections.dumped_members import DumpedMembers, with_inline_members
+from zkv.core.node.collections.dumped_members import DumpedMembers
 from zkv.core.node.entries import StoredEntry, are_live, columns_of, count_inline_members
-from zkv.core.node.execution.dump_barrier import DumpBarrier, Snapshot
-from zkv.core.node.memory.protected import ProtectedKeys
+from zkv.core.node.execution.dump_barrier import Snapshot
 from zkv.core.node.sizes import size_of_all
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.contents import TableView
-from zkv.core.node.storage.copies import TableCopy
-from zkv.core.node.storage.selections import (
-    Selection,
-    count_namespace,
-    is_whole_namespace,
-    matching,
-    namespace_of_dump,
-    namespace_of_scan,
-    shards_to_scan,
-)
-from zkv.core.node.storage.split_dict import SplitDict
+from zkv.core.node.storage.selections import matching
 from zkv.core.protocol import wire
 from zkv.core.protocol.inline import all_bare
 from zkv.core.protocol.messages import Page
-from zkv.core.protocol.stand_ins import with_stand_ins
 from zkv.core.shardmap import scan_hash_of
-from zkv.core.shares import share_of
 
 PAGE_KEYS: Final = 512
 PAGE_BYTES: Final = 256 * 1024
@@ -66,18 +53,6 @@ TESTED_PER_SORTED: Final = 16
 """Comparing this many keys with a prefix counts as much as sorting one key."""
 LEARNED_PER_SORTED: Final = 4
 """Searching this many entries for the headers of collections counts as much as sorting one key."""
-MAX_WAITING_COPIES: Final = 4
-"""A scan does not start while so many copies of its shard have not been begun yet. Dumps may add some more."""
-MAX_COPIED_KEYS: Final = 65_536
-"""A scan copies this many keys of its namespace at once. A longer list is normally split, and a chore copies it."""
-MAX_SELECTED_ENTRIES: Final = 16_384
-"""A frozen scan looks up this many entries of its namespace at once. With more, it has the whole shard copied."""
-MAX_SCANS: Final = 256
-"""Maximum number of open scans. A client that wants to start another must wait."""
-EVICTABLE_AFTER_MS: Final = 1000.0
-"""A scan that has been unused for this long may be dropped to make room for another."""
-IDLE_MS: Final = 10_000.0
-"""A scan that has been unused for this long is always dropped."""
 PART_BITS: Final = 56
 """A hash is shifted right by this many bits to get its part, which gives 256 parts."""
 PART_KEYS: Final = 256
@@ -88,7 +63,6 @@ CHUNK_KEYS: Final = 128
 """Number of keys looked up at a time."""
 INDEX_BITS: Final = 32
 """The lowest bits of an `UnsortedScan`'s cursor are an index into its copy. The others identify the scan."""
-_MODE_MASK: Final = (1 << wire.SCAN_MODE_BITS) - 1
 
 Key = str | bytes
 Ranked = tuple[int, Key, StoredEntry | None]
@@ -103,6 +77,11 @@ class Budget:
 
     def __init__(self) -> None:
         self.bytes = REPLY_BYTES
+
+    @property
+    def page_bytes(self) -> int:
+        """The target size of the next page."""
+        return min(PAGE_BYTES, self.bytes)
 
 
 class ShardScan:
@@ -382,6 +361,11 @@ def _frozen_selection(prefix: Any, *, is_dump: bool) -> Callable[[Key], bool] | 
     return lambda key: type(key) is kind and key.startswith(prefix) and not key.startswith(hidden)
 
 
+def keys_per_slice(state: NodeState) -> int:
+    """Return how many keys a slice may sort or return under the present load of the clients."""
+    return state.client_load.slice_of(SORTED_AT_ONCE)
+
+
 def cost_of(tested: int, handled: int) -> int:
     """Return the cost of comparing some keys with a prefix, and of looking up, sorting or returning some of these."""
     return max(handled, -(-tested // TESTED_PER_SORTED))
@@ -410,216 +394,3 @@ def _skip_ties(rows: list[Ranked], end: int) -> int:
     while end < len(rows) and rows[end][0] == rows[end - 1][0]:
         end += 1
     return min(end, len(rows))
-
-
-class Scans:
-    """The open scans of one node."""
-
-    def __init__(self, state: NodeState, protected: ProtectedKeys) -> None:
-        """`protected` has the ephemeral keys, which a frozen scan of `EPHEMERAL_LIST` reads."""
-        self.state = state
-        self._protected = protected
-        self.dumps = DumpBarrier(state)
-        self._scans: dict[tuple[int, int, int], ShardScan] = {}
-        """(client, scan id, shard) -> scan, least recently used first."""
-        self._step_ms = float("-inf")
-        self._unsorted_scans = 0
-        self.examined = 0
-        """The `cost_of` the keys that this step has examined."""
-
-    def remaining_keys(self) -> int:
-        """Return how many more keys this step may examine."""
-        if self.state.now_ms != self._step_ms:
-            self._step_ms = self.state.now_ms
-            self.examined = 0
-            self.drop_idle()
-        return self.state.client_load.slice_of(SORTED_AT_ONCE) - self.examined
-
-    def scan(
-        self,
-        client: int,
-        shard: int,
-        prefix: Key,
-        cursor: int,
-        scan_id: int,
-        budget: Budget,
-        *,
-        user: int | None = None,
-    ) -> tuple[int, Page]:
-        """Execute one SCAN and return (shard position, page).
-
-        The lowest `wire.SCAN_MODE_BITS` bits of `scan_id` hold the mode. An empty page with the same cursor tells the
-        client to repeat the request.
-        """
-        state = self.state
-        left = self.remaining_keys()
-        retry_page = Page([], next=cursor)
-        name = (client, scan_id, shard)
-        is_dump = scan_id & wire.FOR_DUMP
-        scan = self._take(name, prefix, cursor)
-        if budget.bytes <= 0 or left <= 0:
-            if scan is None:
-                return 0, retry_page
-            scan.used_ms = state.now_ms
-            self._scans[name] = scan
-            return scan.position, retry_page
-        if scan is None:
-            if cursor and scan_id & wire.ANY_ORDER:
-                return 0, Page([], next=0)  # the cursor may be an index into a copy that is gone
-            scan = self._start(client, shard, prefix, cursor, scan_id, user)
-            if scan is None:
-                return 0, retry_page
-            scan.user = user
-        table = state.storage.store.view(shard)
-        cluster_ms = state.cluster_ms
-        scan.used_ms = state.now_ms
-        self.examined += scan.sort(table, cluster_ms, left)
-        position = scan.position if scan.mode == wire.SCAN_FROZEN else state.storage.store.positions[shard]
-        if not scan.is_sorted:
-            self._scans[name] = scan
-            return position, retry_page
-        if scan.mode == wire.SCAN_COUNT:
-            return position, scan.count
-        max_keys = left if isinstance(scan, UnsortedScan) else state.client_load.slice_of(SORTED_AT_ONCE)
-        keys, entries, after, examined = scan.page(table, cursor, cluster_ms, min(PAGE_BYTES, budget.bytes), max_keys)
-        self.examined += examined
-        scan.last_cursors = cursor, after
-        values: Sequence[StoredEntry] | None = None
-        if scan.mode != wire.SCAN_KEYS:
-            entries = state.storage.overflow.relocated(shard, keys, entries)
-            if state.storage.overflow.is_gone(entries):  # compaction outran a frozen scan; the client restarts it
-                self.dumps.drop_copy(client, shard)
-                return 0, retry_page
-            values = state.storage.overflow.load_values(entries)
-            if values is None:
-                self._scans[name] = scan
-                return position, retry_page
-        if scan.lists_members and not is_dump and count_inline_members(entries):
-            self.dumps.unsafe_clients.append(client)
-            return 0, retry_page
-        result = self._with_collections(scan, shard, page_of(keys, values, after), entries)
-        if is_dump:
-            result = result._replace(count=scan.mark)
-        elif scan.mode == wire.SCAN_KEYS and scan_id & wire.WITH_VERSIONS:
-            result = with_versions(result, self.state.storage.store.collections.listed_versions(shard, keys, entries))
-        budget.bytes -= size_of_all(result.keys or ()) + size_of_all(result.values or ())
-        if result.next is not None:
-            self._scans[name] = scan
-        return position, result
-
-    def _take(self, name: tuple[int, int, int], prefix: Key, cursor: int) -> ShardScan | None:
-        """Remove an open scan, and return it if it can serve a request."""
-        scan = self._scans.pop(name, None)
-        _, scan_id, shard = name
-        if scan is None or scan.epoch != self.state.map.shards[shard].epoch:
-            return None
-        may_be_index = cursor and scan_id & wire.ANY_ORDER
-        if type(scan) is ShardScan and may_be_index and cursor not in scan.last_cursors:
-            return None  # the cursor may be an index from a node that has learned of the feature earlier
-        return scan if scan.can_continue(prefix, cursor) else None
-
-    def answer_from_counts(self, shard: int, prefix: Key, scan_id: int) -> Page | None:
-        """Return the last page of a scan, if it needs no look at the keys. The shard must have no expired keys."""
-        store = self.state.storage.store
-        mode = scan_id & _MODE_MASK
-        if mode == wire.SCAN_COUNT:
-            return count_namespace(store, (shard,), prefix) if is_whole_namespace(prefix) else None
-        if mode == wire.SCAN_FROZEN:
-            is_empty = prefix == EPHEMERAL_LIST and not self._protected.ephemeral_keys(shard)
-        else:
-            is_empty = not shards_to_scan(store, (shard,), prefix)
-        if not is_empty:
-            return None
-        return page_of([], None if mode == wire.SCAN_KEYS else [])
-
-    def _with_collections(self, scan: ShardScan, shard: int, page: Page, entries: Sequence[StoredEntry]) -> Page:
-        """Return the page of `entries` with its collections in the form that the scan's client needs."""
-        if scan.lists_members and count_inline_members(entries):
-            return with_inline_members(page, shard, entries)
-        if page.values and scan.mode == wire.SCAN_ENTRIES:
-            return page._replace(values=with_stand_ins(self.state.settings, scan.prefix, page.values))
-        return page
-
-    def _start(self, client: int, shard: int, prefix: Key, cursor: int, scan_id: int, user: int | None) -> ShardScan | None:
-        """Return a new scan, or None if it must wait. Unless it is frozen, it needs a copy of only the keys."""
-        if not self._make_room(user):
-            return None
-        mode = scan_id & _MODE_MASK
-        is_dump = bool(scan_id & wire.FOR_DUMP)
-        is_frozen = mode == wire.SCAN_FROZEN
-        source = self._find_source(client, shard, prefix, is_frozen=is_frozen, is_dump=is_dump)
-        if source is None:
-            return None
-        is_unsorted = scan_id & wire.ANY_ORDER and mode != wire.SCAN_COUNT and prefix != EPHEMERAL_LIST
-        if is_unsorted and features.TABLE_ORDER in self.state.used_features:
-            self._unsorted_scans += 1
-            tag = scan_hash_of(f"{self.state.boot} {self._unsorted_scans}") >> INDEX_BITS
-            return UnsortedScan(self.state, source, prefix, mode, tag, is_dump=is_dump)
-        scan = ShardScan(self.state, source, prefix, mode, cursor, is_dump=is_dump)
-        if prefix == EPHEMERAL_LIST and is_frozen:
-            entry_of = partial(self._protected.ephemeral_entry, shard)
-            scan.read_instead((key, entry_of(key)) for key in source.copy.take_keys())
-        return scan
-
-    def _find_source(self, client: int, shard: int, prefix: Key, *, is_frozen: bool, is_dump: bool) -> Snapshot | None:
-        """Return the snapshot that a new scan reads, or None if too many copies of the shard are waiting."""
-        if prefix == EPHEMERAL_LIST:
-            copier = self.state.storage.store.copier
-            return self.dumps.present(shard, copier.copy_of(self._protected.ephemeral_keys(shard)))
-        if is_frozen and is_dump:
-            pinned = self.dumps.snapshot(client, shard, prefix)
-            if pinned:
-                return pinned
-        if is_frozen:
-            copy = self._copy_entries(shard, prefix, is_dump)
-        else:
-            copy = self._copy_keys(shard, prefix)
-        if not copy:
-            return None
-        return self.dumps.present(shard, copy)
-
-    def _copy_keys(self, shard: int, prefix: Key) -> TableCopy | None:
-        """Begin a copy that has at least the keys with a prefix. Return None if too many copies are waiting."""
-        store = self.state.storage.store
-        keys = Selection(store, namespace_of_scan(prefix)).list_in(shard)
-        if keys is not None and not isinstance(keys, SplitDict) and len(keys) <= MAX_COPIED_KEYS:
-            return store.copier.copy_of(keys)
-        if store.copier.count_waiting(shard) >= MAX_WAITING_COPIES:
-            return None
-        return store.copier.copy_list(shard, keys) if isinstance(keys, SplitDict) else store.copier.copy_keys(shard)
-
-    def _copy_entries(self, shard: int, prefix: Key, is_dump: bool) -> TableCopy | None:
-        """Do what `_copy_keys` does for the entries that a frozen scan needs."""
-        store = self.state.storage.store
-        namespace = namespace_of_dump(prefix) if is_dump or not prefix else namespace_of_scan(prefix)
-        copy = Selection(store, namespace).copy_entries(shard, MAX_SELECTED_ENTRIES, with_members=is_dump)
-        if copy:
-            return copy
-        return store.copier.copy_entries(shard) if store.copier.count_waiting(shard) < MAX_WAITING_COPIES else None
-
-    def _make_room(self, user: int | None) -> bool:
-        """Return whether a scan may start. If necessary, drop the least recently used one unless it is still in use.
-
-        If active scans could displace each other, none might ever finish. A user that has its share drops only its own.
-        """
-        is_limited = user and self.state.users.table.has_several
-        own = [name for name, scan in self._scans.items() if scan.user == user] if is_limited else []
-        if len(own) >= share_of(MAX_SCANS):
-            name = own[0]
-        elif len(self._scans) >= MAX_SCANS:
-            name = next(iter(self._scans))
-        else:
-            return True
-        if self._scans[name].used_ms > self.state.now_ms - EVICTABLE_AFTER_MS:
-            return False
-        del self._scans[name]
-        return True
-
-    def drop_idle(self) -> None:
-        """Drop the scans that have been unused for `IDLE_MS`. The node also calls this when no client is scanning."""
-        self.dumps.drop_idle()
-        horizon_ms = self.state.now_ms - IDLE_MS
-        for name, scan in list(self._scans.items()):
-            if scan.used_ms > horizon_ms:
-                break
-            del self._scans[name]

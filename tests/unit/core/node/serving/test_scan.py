@@ -12,8 +12,10 @@ from hypothesis import strategies as st
 
 from zkv.core.keys import EPHEMERAL_LIST
 from zkv.core.node.memory.protected import ProtectedKeys
+from zkv.core.node.serving import open_scans
 from zkv.core.node.serving import scan as scan_module
-from zkv.core.node.serving.scan import Budget, Scans
+from zkv.core.node.serving.open_scans import Scans
+from zkv.core.node.serving.scan import Budget
 from zkv.core.node.state import NodeState
 from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
@@ -296,7 +298,7 @@ def test_keys_deleted_during_scan_are_skipped_in_bounded_pages(monkeypatch: pyte
 
 def test_open_scans_are_bounded_and_dropped_when_idle(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scan_module, "PAGE_KEYS", 1)
-    monkeypatch.setattr(scan_module, "MAX_SCANS", 3)
+    monkeypatch.setattr(open_scans, "MAX_SCANS", 3)
     node = Node()
     for number in range(50):
         node.put(f"k{number}")
@@ -308,12 +310,12 @@ def test_open_scans_are_bounded_and_dropped_when_idle(monkeypatch: pytest.Monkey
         True,
         True,
     ]
-    node.pass_time(scan_module.EVICTABLE_AFTER_MS)
+    node.pass_time(open_scans.EVICTABLE_AFTER_MS)
     assert node.scan("", scan_id=9)[1] != retry_page
     assert [encoded_id >> wire.SCAN_MODE_BITS for _, encoded_id, _ in node.scans._scans] == [1, 2, 9]
-    node.pass_time(scan_module.IDLE_MS / 2)
+    node.pass_time(open_scans.IDLE_MS / 2)
     node.scan("", scan_id=9)
-    node.pass_time(scan_module.IDLE_MS / 2 + 1)
+    node.pass_time(open_scans.IDLE_MS / 2 + 1)
     node.scan("", scan_id=20)
     assert [encoded_id >> wire.SCAN_MODE_BITS for _, encoded_id, _ in node.scans._scans] == [9, 20]
     assert len(node.scan_all("")) == 50
@@ -325,7 +327,7 @@ def test_open_scans_are_bounded_and_dropped_when_idle(monkeypatch: pytest.Monkey
 def test_all_scans_finish_with_more_clients_than_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scan_module, "PAGE_KEYS", 3)
     monkeypatch.setattr(scan_module, "SORTED_AT_ONCE", 20)
-    monkeypatch.setattr(scan_module, "MAX_SCANS", 2)
+    monkeypatch.setattr(open_scans, "MAX_SCANS", 2)
     node = Node()
     for number in range(60):
         node.put(f"k{number}")

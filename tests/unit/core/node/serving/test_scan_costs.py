@@ -10,6 +10,7 @@ from tests.unit.core.node.serving.test_scan import MODES, Node
 from tests.unit.core.node.storage.test_ledger import stored
 from zkv.core.keys import PARTITION_TYPES, member_prefix, with_partition_prefix
 from zkv.core.namespaces import prefix_of
+from zkv.core.node.serving import open_scans
 from zkv.core.node.serving import scan as scan_module
 from zkv.core.node.storage import chores, ledger
 from zkv.core.protocol import wire
@@ -70,7 +71,7 @@ def test_scans_and_dumps_cost_the_same_beside_a_large_namespace(small: str, larg
 
 @pytest.mark.parametrize("limit", [4, 12, 1000])
 def test_dump_of_a_namespace_is_a_snapshot_with_only_live_members(limit: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scan_module, "MAX_SELECTED_ENTRIES", limit)
+    monkeypatch.setattr(open_scans, "MAX_SELECTED_ENTRIES", limit)
     monkeypatch.setattr(scan_module, "PAGE_KEYS", 2)
     node, name = Node(), stored("blog", "hash")
     put_all(node, keys := [stored("blog", f"k{number}") for number in range(10)])

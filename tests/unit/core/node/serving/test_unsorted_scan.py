@@ -4,7 +4,7 @@ import pytest
 
 from tests.unit.core.node.serving.test_scan import Node
 from zkv.core import features
-from zkv.core.node.serving import scan
+from zkv.core.node.serving import open_scans, scan
 from zkv.core.node.storage.chores import Chores
 from zkv.core.node.storage.copies import TableCopy
 from zkv.core.protocol import wire
@@ -43,7 +43,7 @@ def test_repeated_request_of_a_dump_gets_the_same_bounded_page():
 def test_cursor_of_a_lost_scan_makes_the_client_begin_again(used_features):
     node = loaded()
     cursor = node.scan("", 0, DUMP)[1][4]
-    node.pass_time(2 * scan.IDLE_MS)
+    node.pass_time(2 * open_scans.IDLE_MS)
     node.state.used_features = used_features
     node.scan("", 0, DUMP)
     assert node.scan("", cursor, DUMP)[1] == [[], None, None, None, 0, None]

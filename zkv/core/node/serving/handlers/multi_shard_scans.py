@@ -26,7 +26,8 @@ from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.handlers.base import RequestHandler
-from zkv.core.node.serving.scan import REPLY_BYTES, TESTED_PER_SORTED, Scans, cost_of, page_of, with_versions
+from zkv.core.node.serving.open_scans import Scans
+from zkv.core.node.serving.scan import REPLY_BYTES, TESTED_PER_SORTED, cost_of, page_of, with_versions
 from zkv.core.node.sizes import size_of_all
 from zkv.core.node.storage.selections import (
     Selection,

@@ -1,4 +1,4 @@
-"""Serve SCAN, which reads a page of one shard. `serving.scan` keeps the open scans."""
+"""Serve SCAN, which reads a page of one shard. `serving.open_scans` keeps the open scans."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.handlers.base import PrimaryHandler
-from zkv.core.node.serving.scan import Budget, Scans
+from zkv.core.node.serving.open_scans import Scans
+from zkv.core.node.serving.scan import Budget
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.addresses import user_of
 from zkv.core.protocol.messages import Page
