@@ -24,7 +24,9 @@ The data, and the state that all components share:
 
 The components:
 
-- `manager_link`: joining the cluster, heartbeats, idle mode and reports of silent peers.
+- `peer_silence`: which peers have stopped replying or sending.
+- `announcer`: the reports of this node's release and state to the manager, which also ask for cluster time.
+- `manager_link`: joining the cluster, heartbeats and idle mode. It sends the reports of the two parts above.
 - `map_sync`: fetches newer shard maps.
 - `wal/`: recovery, compaction, and the interface to the runtime that writes the files.
 - `replication/`: primary, backup, lease renewal, takeover and backfill.

@@ -248,7 +248,8 @@ class CopyKeeper:
             self._logged_ms.pop(shard, None)
             return False
         has_lasted = state.now_ms - self._logged_ms.setdefault(shard, state.now_ms) >= 2 * dead_ms
-        return has_lasted or any(self.manager_link.has_heard(boot, state.now_ms - dead_ms) for boot in logging)
+        silence = self.manager_link.peer_silence
+        return has_lasted or any(silence.has_heard(boot, state.now_ms - dead_ms) for boot in logging)
 
     def _make_room(self) -> None:
         """Discard copies in memory while they exceed the room that the store leaves, unless they may be the last."""

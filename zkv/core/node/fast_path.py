@@ -581,7 +581,7 @@ class FastPath:
             return False
         stream.accept(seq)
         self.backup.apply_single_write(source, sender, seq, committed, part)
-        self.manager_link.record_peer_activity(sender, self.state.now_ms)
+        self.manager_link.peer_silence.record_activity(sender, self.state.now_ms)
         return True
 
     def _try_ack(self, source: Address, peer: int, frame: bytes) -> bool:
@@ -599,7 +599,7 @@ class FastPath:
             return False
         if stream.is_held:  # the acknowledgement may release batches
             return False
-        self.manager_link.record_peer_reply(peer, self.state.now_ms)
+        self.manager_link.peer_silence.record_reply(peer, self.state.now_ms)
         if stream.acknowledge(received, self.state.now_ms):
             self.primary.on_ack(peer)
         return True

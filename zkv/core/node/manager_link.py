@@ -1,6 +1,7 @@
 """Maintain a node's link to the manager: joining, heartbeats, idle mode and reports of silent peers (SAFETY 31, 32).
 
-Reads and writes do not depend on the manager. While it is unreachable, only changes of the shard map are delayed.
+`announcer` and `peer_silence` decide what the node reports. Reads and writes do not depend on the manager. While it
+is unreachable, only changes of the shard map are delayed.
 
 Nodes hold the only copies of the data. A node that holds a shard therefore never stops on a manager's instruction,
 because that manager may have lost its state or may belong to another cluster. The node records the problem, continues
@@ -10,31 +11,20 @@ to serve, and waits for its own manager.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from zkv import __version__
 from zkv.core import features
 from zkv.core.derived_timers import MANAGER_SILENCE_MS, manager_silence_ms
 from zkv.core.endpoints import LOCAL_NODES
-from zkv.core.node.measurements.memory_survey import MemorySurvey
-from zkv.core.node.measurements.outlier_survey import OutlierSurvey
+from zkv.core.node.announcer import Announcer
+from zkv.core.node.peer_silence import PeerSilence
 from zkv.core.node.state import NodeState
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
-from zkv.core.protocol.messages import (
-    Accuse,
-    Announcement,
-    Awake,
-    CopyReport,
-    Join,
-    Load,
-    SettingsReport,
-    StallReport,
-    TimeBound,
-    Welcome,
-)
-from zkv.core.shardmap import DEAD, UP
+from zkv.core.protocol.messages import Accuse, Awake, CopyReport, Join, Load, Welcome
+from zkv.core.shardmap import DEAD, Member
 from zkv.core.stalls import Stall
 
 MAX_FORMER_MANAGERS: Final = 64
@@ -60,14 +50,8 @@ class ManagerLink:
         """Returns the copies that an operator can adopt."""
         self.features: frozenset[str] = frozenset()
         """The features that the manager has enabled. The node uses no others."""
-        self._announced_trouble = ""
-        """The disk trouble reported in the last announcement."""
-        self._announced_stalls = 0
-        """The number of stalls in it."""
-        self._announced_policies = 0
-        """The digest of the policies in it."""
-        self.is_dumped = self._announced_dump = False
-        """Whether a dump needs the primaries to stay on this node, and whether the last announcement said so."""
+        self.announcer = Announcer()
+        self.peer_silence = PeerSilence()
         self.rejected: str | None = None
         """If set, the reason why this node must stop: the manager refuses it permanently, and it holds no data."""
         self.trouble: str | None = None
@@ -84,8 +68,6 @@ class ManagerLink:
         """Whether the last WELCOME had `LOCAL_NODES`."""
         self.heartbeat_endpoint = ""
         """The endpoint at which the manager receives heartbeats."""
-        self._unconnected: tuple[str, ...] = ()
-        """The names of those of these two ports to which the runtime has no connection."""
         self.subscription = 0
         """Incremented when beacons are missing, to make the runtime subscribe again. A SUB socket reports no loss."""
         self.manager_boot = 0
@@ -95,7 +77,6 @@ class ManagerLink:
         """
         self._rejoin_due = False
         """Whether to send another JOIN, for example to show this node's map to a manager that has just started."""
-        self._announcement_due = False
         self._joined = False
         self._join_ms = float("-inf")
         self._silence_ms = MANAGER_SILENCE_MS
@@ -108,10 +89,6 @@ class ManagerLink:
         """When the next heartbeat is due. In idle mode, heartbeats are sent only in reply to REST."""
         self._load = Load()
         """The most recent measurement of this node's load."""
-        self._survey = MemorySurvey()
-        self._outliers = OutlierSurvey()
-        self._time_bound: TimeBound | None = None
-        """What to report to a manager that does not know cluster time yet."""
         self.last_request_ms = float("-inf")
         """When the last client request arrived."""
         self._foreign_seen_ms = float("-inf"), float("-inf")
@@ -120,14 +97,6 @@ class ManagerLink:
         """Whether this node is in idle mode, in which its leases lapse and it sends no regular heartbeats."""
         self.idle_until_ms = float("inf")
         """When idle mode ends, unless another REST extends it."""
-        self._peers: set[int] = set()
-        self._primaries: set[int] = set()
-        self._since_ms: dict[int, float] = {}
-        """Peer -> when it began to share shards with this node."""
-        self._replied_ms: dict[int, float] = {}
-        """Peer -> when it last replied with a grant or an acknowledgement."""
-        self._peer_active_ms: dict[int, float] = {}
-        """Peer -> when it last sent a batch or a lease request."""
 
     def tick(self, state: NodeState, stalls: Sequence[Stall] = ()) -> float:
         """Send the joins, heartbeats and reports that are due. Return the time of the next tick."""
@@ -136,95 +105,55 @@ class ManagerLink:
             self._beacon_ms = now_ms
         member = state.map.members.get(state.boot)
         is_dead = member is not None and member.state == DEAD
-        if is_dead and not any(state.boot in shard.replicas for shard in state.map.shards):
-            self.rejected = "the manager has proof that this node's process is dead"
-        elif member is None and self._draining:
-            # After a handover, the node's copies have not been replaced, so it must keep its data directory.
-            self.released = self.released or not state.is_stopping
-        elif member is None and self._was_member:
-            # Peers have dropped their streams to this boot id, so this process cannot rejoin.
-            self.rejected = "the manager removed this node after a long silence; restart the node"
-        self._was_member = self._was_member or member is not None
-        self._draining = member.draining if member is not None else self._draining
+        self._follow_membership(state, member, is_dead=is_dead)
         self._silence_ms = manager_silence_ms(state.settings)
-        lost = now_ms - self._beacon_ms > self._silence_ms
-        outside = not self._joined or member is None or is_dead
-        if (lost or outside or self._rejoin_due) and now_ms - self._join_ms >= JOIN_MS:
+        is_lost = now_ms - self._beacon_ms > self._silence_ms
+        is_outside = not self._joined or member is None or is_dead
+        needs_join = is_lost or is_outside or self._rejoin_due
+        if needs_join and now_ms - self._join_ms >= JOIN_MS:
             self._rejoin_due = False
             self._join_ms = now_ms
             state.outbox.send(MANAGER, self._make_join(state, lives=is_dead))
             state.clock.record_request(now_ms)
-            self._announcement_due |= bool(self._unconnected)  # the manager or the connection may be new
-            if lost and self._joined:
+            self.announcer.on_join_sent()
+            if is_lost and self._joined:
                 self.subscription += 1
                 self._beacon_ms = now_ms - self._silence_ms / 2
-        if self._joined and (self.is_idle or now_ms >= self._heartbeat_ms):
-            self._load = state.load()
-            self._survey.advance(state.storage, state.stats.refused, now_ms)
-            self._outliers.advance(state, state.storage.store, state.stats.traffic)
-            if not self.is_idle:
-                self._heartbeat_ms = now_ms + state.settings.heartbeat_ms
-                self._send_heartbeat(state)
-            silent = self.silent_peers(state)
-            if silent:
-                state.outbox.send(MANAGER, Accuse(silent))
-        is_due = now_ms >= state.clock.retry_ms or state.clock.is_due(
-            now_ms - self.idle_delay_ms(state.settings.dead_ms)
-        )
-        if state.users.table.digest or state.stats.process.secrets:  # without a secret, there are no users to wait for
-            is_due = is_due or state.users.needs_announcement(now_ms)
-        has_news = state.wal.disk.trouble != self._announced_trouble or len(stalls) != self._announced_stalls
-        has_news = has_news or state.quotas.table.digest != self._announced_policies
-        has_news = has_news or self.is_dumped != self._announced_dump
-        if self._joined and (is_due or has_news or self._announcement_due):
-            self._announcement_due = False
-            self._announce(state, stalls)
-        joins_ms = self._join_ms + JOIN_MS if outside else float("inf")
+        next_join_ms = self._join_ms + JOIN_MS if is_outside else float("inf")
         if not self._joined:
-            return joins_ms
-        return min(joins_ms, state.clock.retry_ms, float("inf") if self.is_idle else self._heartbeat_ms)
+            return next_join_ms
+        if self.is_idle or now_ms >= self._heartbeat_ms:
+            self._measure_and_report(state)
+        if self.announcer.is_due(state, stalls, self.idle_delay_ms(state.settings.dead_ms)):
+            self.announcer.announce(state, stalls, self.join_template.features or (), self.features)
+        next_heartbeat_ms = float("inf") if self.is_idle else self._heartbeat_ms
+        return min(next_join_ms, state.clock.retry_ms, next_heartbeat_ms)
 
-    def _announce(self, state: NodeState, stalls: Sequence[Stall]) -> None:
-        """Send a HELLO that reports this node's release and state, and requests the time, settings and features."""
-        self._announced_trouble = state.wal.disk.trouble
-        self._announced_stalls = len(stalls)
-        supported = self.join_template.features or ()
-        enabled = sorted(state.used_features)
-        memory = self._survey.report(state.storage.store)
-        settings = SettingsReport(state.settings.live_fingerprint, state.storage.own_limit_bytes)
-        trouble = state.wal.disk.trouble
-        users = state.users.announce(state.now_ms)
-        announcement = Announcement(__version__, supported, trouble, enabled, memory, settings, users)
-        self._announced_policies = state.quotas.table.digest
-        if self._announced_policies:
-            announcement = announcement._replace(policies=self._announced_policies)
-        if features.ONE_SHARD in self.features:
-            announcement = announcement._replace(outliers=self._outliers.report())
-        self._announced_dump = self.is_dumped
-        if self.is_dumped:
-            announcement = announcement._replace(is_dumped=True)
-        if self._unconnected:
-            announcement = announcement._replace(unconnected=self._unconnected)
-        if stalls:
-            announcement = announcement._replace(stalls=StallReport(*zip(*stalls, strict=True)))
-        state.outbox.send(MANAGER, announcement._replace(sent_ms=state.now_ms, time_bound=self._time_bound))
-        state.clock.record_request(state.now_ms)
+    def _follow_membership(self, state: NodeState, member: Member | None, *, is_dead: bool) -> None:
+        """Set `rejected` or `released` if this node's entry in the map, `member`, shows that it must or may stop."""
+        if member is not None:
+            if is_dead and not any(state.boot in shard.replicas for shard in state.map.shards):
+                self.rejected = "the manager has proof that this node's process is dead"
+            self._was_member = True
+            self._draining = member.draining
+        elif self._draining:
+            # After a handover, the node's copies have not been replaced, so it must keep its data directory.
+            if not state.is_stopping:
+                self.released = True
+        elif self._was_member:
+            # Peers have dropped their streams to this boot id, so this process cannot rejoin.
+            self.rejected = "the manager removed this node after a long silence; restart the node"
 
-    def record_time(self, state: NodeState, welcome: Welcome) -> None:
-        """Learn cluster time from a WELCOME, or prepare to tell it to a manager that does not know it (SAFETY 28)."""
-        if welcome.echo is None:
-            state.clock.record_reply(welcome.cluster_ms, state.now_ms)
-            return
-        state.clock.record_echo(welcome.cluster_ms, welcome.echo.sent_ms, state.now_ms, state.settings.round_trip_ms)
-        self._time_bound = None
-        if state.cluster_ms and not welcome.cluster_ms:
-            self._time_bound = TimeBound(welcome.manager_boot, welcome.echo.manager_ms, state.cluster_ms)
-
-    def record_unconnected(self, ports: tuple[str, ...]) -> None:
-        """Record which of the manager's `SIDE_PORTS` have no connection, and announce a change at the next tick."""
-        if ports != self._unconnected:
-            self._unconnected = ports
-            self._announcement_due = True
+    def _measure_and_report(self, state: NodeState) -> None:
+        """Measure the load, send a heartbeat unless the node is idle, and report the silent peers."""
+        self._load = state.load()
+        self.announcer.advance_surveys(state)
+        if not self.is_idle:
+            self._heartbeat_ms = state.now_ms + state.settings.heartbeat_ms
+            self._send_heartbeat(state)
+        silent = self.peer_silence.silent_peers(state, is_idle=self.is_idle)
+        if silent:
+            state.outbox.send(MANAGER, Accuse(silent))
 
     def request_rejoin(self) -> None:
         """Schedule another JOIN, to tell the manager what this node holds."""
@@ -232,7 +161,8 @@ class ManagerLink:
 
     def report_copies(self) -> None:
         """Schedule a JOIN and a HELLO. A JOIN also asks for the time, so regular ones would put off every HELLO."""
-        self._rejoin_due = self._announcement_due = True
+        self._rejoin_due = True
+        self.announcer.request()
 
     def send_join(self, state: NodeState) -> None:
         """Send a JOIN now. A manager that asks for this node's map needs its settings as well."""
@@ -256,7 +186,9 @@ class ManagerLink:
         that this node is running although the map lists it as dead.
         """
         settings = state.recorded_settings() if state.map.version else None
-        stale = self.list_copies() or (() if self.join_template.formers else None)
+        stale: Sequence[CopyReport] | None = self.list_copies()
+        if not stale:
+            stale = () if self.join_template.formers else None
         return self.join_template._replace(
             member=self._was_member, lives=lives, settings=settings, sent_ms=state.now_ms, stale=stale
         )
@@ -271,7 +203,7 @@ class ManagerLink:
         if state.now_ms < self.last_request_ms + IDLE_AFTER_MS:
             state.outbox.send(MANAGER, Awake())
             return
-        if not self.is_idle or state.wal.disk.trouble != self._announced_trouble:
+        if not self.is_idle or self.announcer.has_new_disk_trouble(state):
             state.timer.request()
         self.is_idle = True
         self.idle_until_ms = state.now_ms + lasting_ms
@@ -282,7 +214,7 @@ class ManagerLink:
         self.is_idle = False
         self.idle_until_ms = float("inf")
         self._heartbeat_ms = now_ms
-        self._since_ms = dict.fromkeys(self._since_ms, now_ms)
+        self.peer_silence.restart(now_ms)
 
     def is_cut_off(self, now_ms: float) -> bool:
         """Return whether the manager's beacons are missing, so that there may be a map that this node lacks."""
@@ -292,66 +224,22 @@ class ManagerLink:
         """Return the additional delay of periodic requests in idle mode, or 0 outside it."""
         return IDLE_PROBE_FACTOR * dead_ms if self.is_idle else 0.0
 
-    def silent_peers(self, state: NodeState) -> list[int]:
-        """Return the backups that have stopped replying and the primaries that have stopped sending (SAFETY 32)."""
-        horizon_ms = state.now_ms - state.settings.dead_ms
-        silent = []
-        for peer, since_ms in self._since_ms.items():
-            member = state.map.members.get(peer)
-            if since_ms > horizon_ms or member is None or member.state != UP:
-                continue
-            if self.is_idle:
-                no_replies = state.peers.leases.waiting_since_ms(peer) < horizon_ms
-                no_requests = False
-            else:
-                no_replies = peer in self._peers and self._replied_ms.get(peer, 0.0) < horizon_ms
-                no_requests = peer in self._primaries and self._peer_active_ms.get(peer, 0.0) < horizon_ms
-            if no_replies or no_requests:
-                silent.append(peer)
-        return silent
-
-    def record_peer_reply(self, peer: int, now_ms: float) -> None:
-        """Record that `peer` has replied with a grant or an acknowledgement."""
-        if peer in self._since_ms:
-            self._replied_ms[peer] = now_ms
-
-    def record_peer_activity(self, peer: int, now_ms: float) -> None:
-        """Record that `peer` has sent a batch or a lease request."""
-        if peer in self._since_ms:
-            self._peer_active_ms[peer] = now_ms
-
-    def has_heard(self, peer: int, since_ms: float) -> bool:
-        """Return whether `peer` has sent a batch or a lease request since a time."""
-        return self._peer_active_ms.get(peer, float("-inf")) >= since_ms
-
-    def set_peers(self, peers: Iterable[int], primaries: Iterable[int], ready_ms: float) -> None:
-        """Set the `peers` that back up this node's shards, and the `primaries` whose shards this node backs up.
-
-        The silence of a new one counts from `ready_ms`.
-        """
-        self._peers = set(peers)
-        self._primaries = set(primaries)
-        together = sorted(self._peers | self._primaries)
-        self._since_ms = {peer: self._since_ms.get(peer, ready_ms) for peer in together}
-        for heard_ms in (self._replied_ms, self._peer_active_ms):
-            for gone in heard_ms.keys() - self._since_ms.keys():
-                del heard_ms[gone]
-
     def record_foreign_manager(self, now_ms: float) -> bool:
         """Record a frame from another cluster's manager.
 
         Return whether that manager has been present for `FOREIGN_MANAGER_WAIT_MS` with no frame from this node's own.
         """
-        if now_ms - self._foreign_seen_ms[1] > self._silence_ms:
-            self._foreign_seen_ms = now_ms, now_ms
-        self._foreign_seen_ms = self._foreign_seen_ms[0], now_ms
-        return now_ms - self._foreign_seen_ms[0] >= FOREIGN_MANAGER_WAIT_MS
+        first_ms, last_ms = self._foreign_seen_ms
+        if now_ms - last_ms > self._silence_ms:  # it has been absent in between, so the wait begins again
+            first_ms = now_ms
+        self._foreign_seen_ms = first_ms, now_ms
+        return now_ms - first_ms >= FOREIGN_MANAGER_WAIT_MS
 
     def leave_cluster(self) -> None:
         """Forget the current cluster, for which this node holds no data, so that it can join the manager's cluster."""
         self._joined = False
         self.forget_membership()
-        self._survey, self._outliers = MemorySurvey(), OutlierSurvey()
+        self.announcer.restart_surveys()
 
     def on_refused(self, code: int, text: str, now_ms: float) -> None:
         """Handle a refused JOIN. A name in use may become free shortly, when the manager detects its owner's crash."""
@@ -368,7 +256,8 @@ class ManagerLink:
         self._joined = True
         self._refused_ms = self.trouble = None
         self.features = features.enabled_in(welcome.settings)
-        self.heartbeat_endpoint, self.map_endpoint = welcome.heartbeat_endpoint, welcome.map_endpoint
+        self.heartbeat_endpoint = welcome.heartbeat_endpoint
+        self.map_endpoint = welcome.map_endpoint
         self.has_local_nodes = LOCAL_NODES in welcome.settings
         new = self.record_manager_frame(welcome.manager_boot, now_ms)
         # A WELCOME may also be the reply to a HELLO, in which case a new manager has not seen the recovered shards.

@@ -234,7 +234,7 @@ class MapInstaller:
         peers.assign_roles(self.held.values())
         self.backup.distrusted &= peers.primaries
         ready_ms = state.now_ms + MAP_ROUND_TRIPS * state.settings.round_trip_ms
-        self.manager_link.set_peers(peers.backups, peers.primaries, ready_ms)
+        self.manager_link.peer_silence.set_peers(peers.backups, peers.primaries, ready_ms)
         gone = [peer for peer in old.members if peer not in new.members]
         peers.forget(gone)
         self.read_leases.forget(gone)

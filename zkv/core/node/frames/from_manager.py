@@ -80,7 +80,7 @@ class ManagerFrames:
 
     def on_welcome(self, welcome: Welcome) -> None:
         """Take the cluster's time, features and digest of users from a WELCOME."""
-        self.manager_link.record_time(self.state, welcome)
+        self.manager_link.announcer.record_time(self.state, welcome)
         if self.manager_link.on_welcome(welcome, self.state.now_ms):
             self._on_manager_restart()
         self.wal.record_features(self.manager_link.features)
