@@ -165,6 +165,7 @@ ARGUMENTS = [
     *([b"a"], [b"a", b"b"], [[b"a", 1]], [[b"a", 2], [b"c", 3]], [[b"a", 1, 0]], [[b"b", 2, 0, 5, 0, False]]),
     *(ZERO_ID, MAX_ID, [[b"", 1]]),
     *([FIRST_ID], [[FIRST_ID, 1]], [None, None, None, None, True, False]),
+    [0],
     [[b"b", 2, 0, 5, 0, False, b"the cause"]],
     [[MAX_ID, MAX_ID, b"a", 1, False, True, None, 0, b""]],
 ]
