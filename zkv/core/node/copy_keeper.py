@@ -67,7 +67,9 @@ class CopyKeeper:
         adopted = set()
         leaving: list[CopyReport] = []
         count = len(stale.copies)
-        for shard in changed if old.version else ():
+        if not old.version:
+            changed = ()  # the first map has no earlier entries to compare with
+        for shard in changed:
             before = old.shards[shard]
             after = state.map.shards[shard]
             self._settled_ms.pop(shard, None)

@@ -100,10 +100,13 @@ class WalLocation(NamedTuple):
 
 def pack_entry(version: int, value: Any, expires_ms: int) -> StoredEntry:
     """Return the stored form of an entry."""
-    if len(value) >= MAX_PACKED_BYTES if type(value) is bytes else is_large(value):
+    is_too_large = len(value) >= MAX_PACKED_BYTES if type(value) is bytes else is_large(value)  # bytes need no call
+    if is_too_large:
         return version, value, expires_ms
     packed = wire.pack(value)
-    return _HEAD.pack(version, expires_ms) + packed if len(packed) <= MAX_PACKED_BYTES else (version, value, expires_ms)
+    if len(packed) > MAX_PACKED_BYTES:
+        return version, value, expires_ms
+    return _HEAD.pack(version, expires_ms) + packed
 
 
 def pack_entries(versions: Sequence[int], values: Sequence[Any], expiries: Sequence[int] | None) -> list[StoredEntry]:
@@ -168,7 +171,9 @@ def unpack_entry(entry: StoredEntry) -> Entry:
     if isinstance(entry, tuple):
         return entry
     version, expires_ms = _HEAD.unpack_from(entry)
-    return version, SPILLED if entry[VALUE_OFFSET] == SPILLED_MARK else wire.unpack(entry[VALUE_OFFSET:]), expires_ms
+    if entry[VALUE_OFFSET] == SPILLED_MARK:
+        return version, SPILLED, expires_ms
+    return version, wire.unpack(entry[VALUE_OFFSET:]), expires_ms
 
 
 def value_of(entry: StoredEntry) -> Any:

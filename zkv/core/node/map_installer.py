@@ -242,7 +242,7 @@ class MapInstaller:
 
 
 def _is_next_epoch(before: Shard, after: Shard) -> bool:
-    """Return whether no epoch lies between two entries. In such an epoch, another node may have been the primary."""
+    """Return whether no epoch lies between two entries. A skipped epoch may have had another primary."""
     return after.epoch == before.epoch + 1
 
 

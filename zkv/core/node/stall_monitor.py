@@ -67,7 +67,9 @@ class StallMonitor:
         leases = self.state.peers.leases
         blocked: Counter[int] = Counter()
         for group in self.primary.groups:
-            for peer in group.members if group.until_ms <= now_ms else ():
+            if group.until_ms > now_ms:  # its leases still hold
+                continue
+            for peer in group.members:
                 if leases.until_ms((peer,), group.changed) <= now_ms:
                     blocked[peer] += len(group.shards)
         return (Wait(stalls.LEASE, peer, shards) for peer, shards in blocked.items())
@@ -95,7 +97,9 @@ class StallMonitor:
         state = self.state
         oldest: dict[int, tuple[float, bytes]] = {}
         for shard, transactions in state.storage.store.locks.by_shard.items():
-            for key, own in transactions.items() if shard in self.primary.active else ():
+            if shard not in self.primary.active:
+                continue
+            for key, own in transactions.items():
                 if own.seen_ms is None or state.now_ms - own.seen_ms < YOUNG_LOCK_MS or own.intent.state == COMMITTED:
                     continue
                 home = state.map.shards[own.intent.home].primary
@@ -123,8 +127,11 @@ class StallMonitor:
 def _one_for_each_replica(found: list[Stall]) -> list[Stall]:
     """Keep only the first stall that waits for each replica, because the others follow from it."""
     first: dict[int, Stall] = {}
-    return [
-        stall
-        for stall in found
-        if stall.cause not in stalls.REPLICATION_CAUSES or first.setdefault(stall.peer, stall) is stall
-    ]
+    kept = []
+    for stall in found:
+        if stall.cause in stalls.REPLICATION_CAUSES:
+            first.setdefault(stall.peer, stall)
+            if first[stall.peer] is not stall:
+                continue
+        kept.append(stall)
+    return kept

@@ -33,10 +33,10 @@ class Refusals:
     def take_log_lines(self) -> list[str]:
         """Return a few lines about the refusals since the last call."""
         ranked = self._unlogged.most_common()
-        lines = [
-            f"refused {count} request{'s' * (count > 1)} of {user}; the last: {self._last_reasons[user]}"
-            for user, count in ranked[:LOGGED_USERS]
-        ]
+        lines = []
+        for user, count in ranked[:LOGGED_USERS]:
+            noun = "requests" if count > 1 else "request"
+            lines.append(f"refused {count} {noun} of {user}; the last: {self._last_reasons[user]}")
         others = ranked[LOGGED_USERS:]
         if others:
             lines.append(f"refused {sum(count for _, count in others)} requests of {len(others)} further users")

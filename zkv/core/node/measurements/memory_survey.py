@@ -69,7 +69,8 @@ class MemorySurvey:
             return
         is_urgent = refused != self._refused or storage.used_bytes > limit_bytes
         if not self._unvisited:
-            if now_ms - self._finished_ms < (URGENT_PAUSE_MS if is_urgent else PAUSE_MS):
+            pause_ms = URGENT_PAUSE_MS if is_urgent else PAUSE_MS
+            if now_ms - self._finished_ms < pause_ms:
                 return
             self._refused = refused
             held = (shard for shard in store.positions if store.count_in(shard) or shard in self._sizes)
@@ -129,7 +130,10 @@ def _extrapolate(sample: Iterable[int], count: int) -> int:
     """Estimate the sum of `count` sizes from some of them. The largest counts only once, because it may be unique."""
     sizes = sorted(sample)
     usual = sizes[:-1]
-    return sum(sizes) + (max(0, count - len(sizes)) * sum(usual) // len(usual) if usual else 0)
+    if not usual:
+        return sum(sizes)
+    unsampled = max(0, count - len(sizes))
+    return sum(sizes) + unsampled * sum(usual) // len(usual)
 
 
 def _probe_collections(store: Store, shard: int) -> list[Key]:

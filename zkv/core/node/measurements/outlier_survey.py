@@ -97,7 +97,9 @@ def _busy_shards(context: NodeContext, traffic: Traffic) -> dict[int, int]:
     stride = max(1, ceil(len(samples) / EXAMINED_SAMPLES))
     shards = context.map.shards
     counts: Counter[int] = Counter()
-    for first in range(0, len(samples) - stride + 1, stride) if shards else ():
+    if not shards:  # this node has no map yet
+        return {}
+    for first in range(0, len(samples) - stride + 1, stride):
         key, op, weight = samples[first + xxh3_64_intdigest(b"", first) % stride]  # a workload may have this period
         if op not in operations.SHARD_READS:  # the key of a scan is only a prefix
             counts[shard_of(key, len(shards))] += weight * stride

@@ -106,7 +106,7 @@ class UsageReporter:
             census = Census(self._state.storage.store, self._primary.active, now_ms, may_evict)
             self._running = (census, census.run())
             self._work_us = 0.0
-        (census, portions) = self._running
+        census, portions = self._running
         until_us = self._work_us + PORTION_US
         for work_us in portions:
             self._work_us += work_us
@@ -132,7 +132,7 @@ class UsageReporter:
             self._keys, rows = self._hot_and_large_keys()
             self._keys_until_ms = now_ms + REST_FACTOR * ROW_US * rows / 1000
         return self._keys | {
-            "census": self._sizes and self._with_tracked(self._sizes),
+            "census": None if self._sizes is None else self._with_tracked(self._sizes),
             "census_age_ms": None if census is None else now_ms - census.began_ms,
             "next_census_ms": max(0.0, self._due_ms - now_ms) if self._is_wanted else None,
         }
@@ -147,7 +147,9 @@ class UsageReporter:
         for name, account in ledger.accounts.items():
             if ledger.is_counted(name):
                 sampled = rows.get(name, (0, 0, 0))
-                rows[name] = exact = account.own_keys, account.own_bytes, min(sampled[2], account.own_bytes)
+                _, _, disk_bytes = sampled
+                exact = account.own_keys, account.own_bytes, min(disk_bytes, account.own_bytes)
+                rows[name] = exact
                 total = [max(0, whole + new - old) for whole, new, old in zip(total, exact, sampled, strict=True)]
         return sizes | {"total": total, "namespaces": [[name, *row] for name, row in rows.items()]}
 
@@ -159,7 +161,11 @@ class UsageReporter:
         values = list[Sized]()
         collections = store.collections.largest()
         for row in store.large_values.ranked():  # an inline collection is a single entry
-            (collections if header_in(store.entry(*row[1:])) else values).append(row)
+            _, shard, key = row
+            if header_in(store.entry(shard, key)):
+                collections.append(row)
+            else:
+                values.append(row)
         collections.sort(key=lambda row: row[0], reverse=True)
         hot = nlargest(REPORTED_KEYS, traffic.keys.items(), key=lambda item: sum(item[1]))
         busy = nlargest(REPORTED_BUSY_NAMESPACES, traffic.namespaces.items(), key=lambda item: item[1])
@@ -183,7 +189,7 @@ class UsageReporter:
         shards |= {key: shard for _, shard, key in sampled if shard in active}
         rows: list[list[Any]] = []
         for key, shard in shards.items():
-            (size, disk_bytes) = store.sizes_of(shard, key)
+            size, disk_bytes = store.sizes_of(shard, key)
             header = header_of(store.value(shard, key))
             if size and (header is not None) == of_collections:
                 kind, items = (0, 0) if header is None else (header.kind, header.length)

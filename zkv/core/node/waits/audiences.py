@@ -113,7 +113,9 @@ class Audiences:
         shards: set[int] = set()
         for audiences, rows in self._select(part.keys):
             firsts, lasts = _spans(part, rows)
-            for audience in audiences if firsts else ():
+            if not firsts:
+                continue
+            for audience in audiences:
                 if audience.note(firsts, lasts):
                     shards.update(firsts)
         return shards
@@ -122,7 +124,9 @@ class Audiences:
         """Yield each audience that may see some of `keys` once, with positions that include those of these keys."""
         for audience, rows in self._tree.select(keys):
             hidden = audience.hidden
-            yield (audience,), [row for row in rows if not keys[row].startswith(hidden)] if hidden else rows
+            if hidden:
+                rows = [row for row in rows if not keys[row].startswith(hidden)]
+            yield (audience,), rows
         if self._by_namespace:
             yield self._select_confined(keys)
 

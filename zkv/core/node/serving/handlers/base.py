@@ -39,8 +39,11 @@ class PrimaryHandler(RequestHandler):
     def serve(self, request: ClientRequest, reply: PendingReply) -> None:
         """Execute a request, unless it must wait for a takeover or a lock."""
         admission = self.admission
-        if not (admission.waits_for_takeover(request) or admission.waits_for_lock(request, reply, self.find_blocker)):
-            admission.execute(request, reply, self.execute)
+        if admission.waits_for_takeover(request):
+            return
+        if admission.waits_for_lock(request, reply, self.find_blocker):
+            return
+        admission.execute(request, reply, self.execute)
 
     def find_blocker(self, request: ClientRequest) -> Blocker | None:
         """Return the locks for which the request may have to wait, or None if it never waits."""

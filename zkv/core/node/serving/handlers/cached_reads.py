@@ -50,7 +50,7 @@ class CachedReadHandler(KeyHandler):
         if reply.entries is not None:
             reply.values = [*all_bare([value for _, value, _ in entries])]
             reply.entries = None
-        (_, results) = reply.columns()
+        _, results = reply.columns()
         statuses = reply.statuses
         lease = self._grants.lease
         renewed: set[str | None] = set()

@@ -47,13 +47,15 @@ class KeyHandler(PrimaryHandler):
     def serve(self, request: ClientRequest, reply: PendingReply) -> None:
         """Execute a request, unless it must wait for the disk, a takeover, a lock, read leases or other large puts."""
         admission = self.admission
-        if (
-            self.waits_for_values(request)
-            or admission.waits_for_takeover(request)
-            or admission.waits_for_lock(request, reply, self.find_blocker)
-        ):
+        if self.waits_for_values(request):
             return
-        if reply.writes and (request.ack or self._default_ack) == wire.ACK_PRIMARY and not self.state.is_stopping:
+        if admission.waits_for_takeover(request):
+            return
+        if admission.waits_for_lock(request, reply, self.find_blocker):
+            return
+        ack = request.ack or self._default_ack
+        # A node that is stopping acknowledges a write only after its commit (see `planned_stop`).
+        if reply.writes and ack == wire.ACK_PRIMARY and not self.state.is_stopping:
             # A backup with a read lease would not show a write that was acknowledged before it arrived (SAFETY 27).
             self._read_leases.early_ack_ms = self.state.now_ms
             has_readers = self._read_leases.has_backup_readers
