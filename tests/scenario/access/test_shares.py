@@ -11,7 +11,7 @@ from zkv.core.node.access import node_users
 from zkv.core.node.execution import item_waits, lock_queue
 from zkv.core.node.execution.dump_barrier import MAX_DUMPS
 from zkv.core.node.requests import fair_queue
-from zkv.core.node.serving import deferred, scan
+from zkv.core.node.serving import deferred, open_scans, scan
 from zkv.core.node.storage import sessions
 from zkv.core.node.waits import subscriptions, watch
 from zkv.core.node.waits.interests import INTEREST_BYTES
@@ -67,7 +67,7 @@ def open_scan(world, user):
 
 
 POOLS = {
-    "open scans": (open_scan, scan, "MAX_SCANS", POOL),
+    "open scans": (open_scan, open_scans, "MAX_SCANS", POOL),
     "blocking pops": (await_item, item_waits, "MAX_POLLS", POOL),
     "watches": (watch_prefix, watch, "POLLS_LIMIT", POOL),
     "waiting clients": (poll, subscriptions, "WAITING_CLIENTS", POOL),

@@ -17,7 +17,7 @@ class Firewalled(Stoppable):
 
     def from_node(self, process, address, frame):
         if address == PUBLISH:
-            process.core.manager_link.record_unconnected(self.blocked)
+            process.core.manager_link.announcer.record_unconnected(self.blocked)
             address = MANAGER if self.blocked else PUBLISH
         super().from_node(process, address, frame)
 

@@ -6,7 +6,7 @@ from tests.scenario.managed_cluster import ManagedCluster
 from tests.scenario.recovery.test_restores import Durable
 from zkv.core.clock_accuracy import FAST_MS, PATIENCE_MS
 from zkv.core.manager import cluster_clock
-from zkv.core.node.manager_link import ManagerLink
+from zkv.core.node.announcer import Announcer
 from zkv.core.node.outbox import Outbox
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Announcement, Join, Welcome, read
@@ -106,12 +106,12 @@ def test_rule_28_nodes_of_earlier_releases_get_no_echo_and_give_a_restarted_mana
             return message._replace(sent_ms=None, time_bound=None)
         return message._replace(sent_ms=None) if isinstance(message, Join) else message
 
-    def record_time(link, state, welcome, original=ManagerLink.record_time):
+    def record_time(link, state, welcome, original=Announcer.record_time):
         assert welcome.echo is None
         original(link, state, welcome)
 
     monkeypatch.setattr(Outbox, "send", lambda box, to, message, send=Outbox.send: send(box, to, send_as_0_3(message)))
-    monkeypatch.setattr(ManagerLink, "record_time", record_time)
+    monkeypatch.setattr(Announcer, "record_time", record_time)
     cluster = formed()
     cluster.nodes["server3"].pause()
     manager = restart_manager(cluster, 0.0)

@@ -137,7 +137,7 @@ def test_round_that_is_no_integer_is_refused():
 def test_node_delays_moves_only_while_a_dump_runs():
     def is_dumped(after_ms):
         bench.advance(after_ms)
-        return bench.node("Q").manager_link.is_dumped
+        return bench.node("Q").manager_link.announcer.is_dumped
 
     dumper, seen = Dumper(bench := cluster()), []
     dumper.at(SCAN, 1, lambda: seen.extend([is_dumped(200), is_dumped(RUNNING_MS)]))

@@ -63,7 +63,7 @@ class SidePorts:
             self._links.send(MANAGER, frame)
         elif self._publisher is not None:
             sockets.send(self._publisher, frame, sockets.NOW)
-        self._manager_link.record_unconnected(unconnected)
+        self._manager_link.announcer.record_unconnected(unconnected)
         self._unconnected_ms = {port: self._unconnected_ms.get(port, now_ms) for port in unconnected}
         for port in unconnected:
             if now_ms - self._unconnected_ms[port] > handshake_ms(settings):

@@ -26,7 +26,7 @@ from zkv.core.node.peers import cache_notices, streams
 from zkv.core.node.replication import backfill, catch_up, primary, read_leases
 from zkv.core.node.requests import fair_queue
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES
-from zkv.core.node.serving import cache_grants, scan
+from zkv.core.node.serving import cache_grants, open_scans, scan
 from zkv.core.node.serving.handlers import multi_shard_scans, ranges
 from zkv.core.node.storage import chores, debts, ledger, locks, sessions, split_dict, timing_wheel
 from zkv.core.node.waits import prefixes, recent_keys, watch
@@ -60,7 +60,7 @@ def random_limits(rng: random.Random) -> Iterator[None]:
         (retry_policy, "RETRY_BURST", rng.choice((2.0, 100.0, 100.0))),
         (scan, "PAGE_KEYS", rng.choice((1, 2, 512))),
         (scan, "SORTED_AT_ONCE", rng.choice((4, 10, 2048))),
-        (scan, "MAX_SCANS", rng.choice((1, 256))),
+        (open_scans, "MAX_SCANS", rng.choice((1, 256))),
         (multi_shard_scans, "SMALL_SCAN_KEYS", rng.choice((2, 5, 1024))),
         (expiration, "RECLAIMED_AT_ONCE", rng.choice((1, 512))),
         (memory_limit, "EVICTED_AT_ONCE", evicted := rng.choice((8, 2048))),

@@ -5,15 +5,19 @@ Most need a forged request, which no simulated client sends, so only the directe
 
 from __future__ import annotations
 
+from typing import Any
+
 from zkv.core import namespaces, operations
 from zkv.core.node.access import needs
 from zkv.core.node.access.rights import Rights
 from zkv.core.node.execution.dump_barrier import DumpBarrier
 from zkv.core.node.fast_path import FastPath
+from zkv.core.node.serving import guard
 from zkv.core.node.serving.dispatcher import Dispatcher
 from zkv.core.node.serving.guard import Guard
 from zkv.core.node.serving.handlers import usage
 from zkv.core.node.waits import watch
+from zkv.core.protocol.addresses import SHARED, ClientRoute
 from zkv.sim.mutations.catalog import user_mutation
 from zkv.sim.mutations.patch import Patch
 
@@ -21,7 +25,13 @@ from zkv.sim.mutations.patch import Patch
 @user_mutation
 def rule_56_fast_path_takes_writes_for_reads(patch: Patch) -> None:
     """The fast path executes a write for a user who may only read its key."""
-    patch.edit(Guard, "admit_single", "rights.covers(key, op in operations.WRITES)", "rights.covers(key, False)")
+
+    def admit_single(self: Guard, route: ClientRoute, claimed: int, op: int, key: str | bytes) -> object:
+        if route.user != SHARED and op in needs.ON_ONE_KEY:
+            op = operations.GET
+        return original(self, route, claimed, op, key)
+
+    original = patch.set(Guard, "admit_single", admit_single)
 
 
 @user_mutation
@@ -33,7 +43,7 @@ def rule_56_fast_steps_not_checked(patch: Patch) -> None:
 @user_mutation
 def rule_56_writing_verbs_taken_for_reads(patch: Patch) -> None:
     """An atomic step needs only the right to read for any call on a collection."""
-    patch.edit(needs, "_may_change", "VERBS[inner.value[0]].effect != READS", "False")
+    original: Any = patch.set(needs, "_may_change", lambda inner: inner.op != operations.COLLECTION and original(inner))
 
 
 @user_mutation
@@ -64,7 +74,7 @@ def rule_56_watch_shows_all_namespaces(patch: Patch) -> None:
 @user_mutation
 def rule_56_only_first_shard_checked(patch: Patch) -> None:
     """A user's request can write its later keys into any shard."""
-    patch.edit(Guard, "confine", "len(request.keys) > 1 and request.writes", "False")
+    patch.set(guard, "check_all_shards", lambda settings, request: None)
 
 
 @user_mutation

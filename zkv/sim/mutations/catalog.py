@@ -10,7 +10,8 @@ The names of the mutations are the values of `python -m zkv.sim --plant`. If you
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from types import SimpleNamespace
 from typing import Any, Final
 
 from zkv.core import operations
@@ -57,7 +58,7 @@ from zkv.core.node.replication.primary import Primary
 from zkv.core.node.replication.read_leases import ReadLeases
 from zkv.core.node.replication.takeover import Takeover, Takeovers
 from zkv.core.node.requests.replies import PendingReply
-from zkv.core.node.serving import scan
+from zkv.core.node.serving import deduplication, scan
 from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.deduplication import Deduplicator
 from zkv.core.node.serving.executor import Executor
@@ -74,6 +75,8 @@ from zkv.core.node.waits.watch import Poll, Watches
 from zkv.core.node.wal.port import WalPort
 from zkv.core.node.wal.recovery import RecoveredShards
 from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER
+from zkv.core.protocol.messages import Request, read
 from zkv.core.shardmap import ShardMap
 from zkv.dump import load_batches
 from zkv.dump.load_batches import Batches
@@ -155,7 +158,7 @@ def rule_03_stale_epochs_accepted(patch: Patch) -> None:
 @mutation
 def rule_04_newer_maps_not_pulled(patch: Patch) -> None:
     """A node requests a newer map only from the manager, and not from the member whose frame revealed it."""
-    patch.edit(MapSync, "_pull_map", "(source, MANAGER)", "(MANAGER,)")
+    original: Any = patch.set(MapSync, "_pull_map", lambda self, source: original(self, MANAGER))
 
 
 @mutation
@@ -324,7 +327,7 @@ def rule_18_demotion_says_not_done(patch: Patch) -> None:
 @mutation
 def rule_19_primary_term_spans_skipped_epochs(patch: Patch) -> None:
     """A primary that skips an epoch assumes that its primary term includes that epoch."""
-    patch.edit(MapInstaller, "_change_roles", "after.epoch == before.epoch + 1", "after.epoch > before.epoch")
+    patch.set(map_installer, "_is_next_epoch", lambda before, after: after.epoch > before.epoch)
 
 
 @mutation
@@ -445,7 +448,7 @@ def rule_24_watermark_ignored(patch: Patch) -> None:
 @mutation
 def failed_condition_replayed_after_primary_change(patch: Patch) -> None:
     """The stored result of a failed condition is replayed after another primary has executed a preceding operation."""
-    patch.edit(Deduplicator, "replay_result", "stored_result.version < after", "after >= 2**64")
+    patch.set(deduplication, "_is_outdated", lambda result, after: after >= 2**64)
 
 
 @mutation
@@ -465,7 +468,7 @@ def rule_25_duplicates_reported_as_not_done(patch: Patch) -> None:
 @mutation
 def rule_25_refused_write_executed_later(patch: Patch) -> None:
     """A busy node refuses a write, and then executes it when a duplicate of the request arrives."""
-    patch.edit(Admission, "refuse_attempt", "session.record(request.batch).attempt = reply.attempt", "pass")
+    patch.set(Admission, "_record_refused_attempt", lambda *_: None)
 
 
 @mutation
@@ -534,7 +537,9 @@ def rule_09_conditions_ignored(patch: Patch) -> None:
 @mutation
 def rule_09_conditions_ignore_earlier_operations(patch: Patch) -> None:
     """An operation does not see the effects of earlier operations in the same request."""
-    patch.edit(Executor, "_current_entry", "fresh.get(key) or ", "")
+    original: Any = patch.set(
+        Executor, "_current_entry", lambda self, shard, key, fresh: original(self, shard, key, {})
+    )
 
 
 @mutation
@@ -783,7 +788,7 @@ def rule_32_forwarder_refusal_proves_death(patch: Patch) -> None:
 @mutation
 def rule_33_earlier_incarnation_kept(patch: Patch) -> None:
     """A node keeps its data from an earlier incarnation of a shard."""
-    patch.edit(map_installer, "_must_clear_copy", " or after.created_epoch > before.epoch", "")
+    patch.set(map_installer, "_was_reset", lambda before, after: False)
 
 
 @mutation
@@ -807,7 +812,7 @@ def epoch_not_renewed_before_counter_exhaustion(patch: Patch) -> None:
 @mutation
 def batches_sent_under_the_next_map(patch: Patch) -> None:
     """A node that installs a map during a step sends its earlier entries under the new map version."""
-    patch.edit(MapInstaller, "install", "self.primary.flush()", "pass")
+    patch.set(MapInstaller, "_flush_under_old_map", lambda self: None)
 
 
 @mutation
@@ -858,11 +863,36 @@ def rule_08_fast_path_reads_before_commit(patch: Patch) -> None:
     patch.edit(FastPath, "try_get", "version_of(entry) > primary.bases[shard] + group.committed", "False")
 
 
+def _mislead_fast_path(patch: Patch, component: str, stand_in: Callable[[FastPath, int], Any]) -> None:
+    """Make the fast path consult `stand_in(path, op)` in place of a component, for a request with one operation."""
+
+    def try_request(self: FastPath, source: Any, client: int, frame: bytes) -> Any:
+        real = getattr(self, component)
+        with suppress(*wire.UNPARSABLE):
+            request = read(Request, frame)
+            if len(request.keys) == 1 and isinstance(request.op, int):
+                setattr(self, component, stand_in(self, request.op))
+        try:
+            return original(self, source, client, frame)
+        finally:
+            setattr(self, component, real)
+
+    original = patch.set(FastPath, "_try_request", try_request)
+
+
 @mutation
 def rule_11_fast_path_ignores_lease(patch: Patch) -> None:
     """The fast path serves a get after the primary's lease has expired."""
-    unless_get = "not (op == GET and shards[0] in self.primary.active) and not self.admission.admits_all("
-    patch.edit(FastPath, "_try_request", "not self.admission.admits_all(", unless_get)
+
+    def stand_in(path: FastPath, op: int) -> Any:
+        real = path.admission
+
+        def admits_all(shards: Any, *arguments: Any) -> bool:
+            return (op == operations.GET and shards[0] in path.primary.active) or real.admits_all(shards, *arguments)
+
+        return SimpleNamespace(admits_all=admits_all)
+
+    _mislead_fast_path(patch, "admission", stand_in)
 
 
 @disk_mutation
@@ -951,7 +981,7 @@ def rule_24_fast_path_overtakes_earlier_requests(patch: Patch) -> None:
 @mutation
 def rule_24_fast_path_repeats_retried_write(patch: Patch) -> None:
     """The fast path executes a retried write a second time."""
-    patch.edit(FastPath, "try_write", "or batch in session.records", "or False")
+    patch.edit(FastPath, "try_write", "batch in session.records", "False")
 
 
 @mutation
@@ -977,7 +1007,7 @@ def rule_07_fast_path_accepts_gaps(patch: Patch) -> None:
 @mutation
 def rule_28_fast_path_ignores_expiry(patch: Patch) -> None:
     """Operations on the fast path see expired entries."""
-    patch.edit(FastPath, "_try_request", "self.expiration.is_behind", "False")
+    _mislead_fast_path(patch, "expiration", lambda path, op: SimpleNamespace(is_behind=False))
 
 
 @dump_mutation

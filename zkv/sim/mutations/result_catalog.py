@@ -156,4 +156,4 @@ def unseen_extension_shortens_a_claim(patch: Patch) -> None:
 @transaction_mutation
 def unseen_full_page_ends_a_range(patch: Patch) -> None:
     """A range ends after its first page."""
-    patch.edit(ranges, "select", "count >= len(keys) < limit", "count >= len(keys)")
+    patch.set(ranges, "_is_last_page", lambda fitting, found, limit: fitting >= found)

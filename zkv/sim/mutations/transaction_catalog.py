@@ -22,6 +22,7 @@ from zkv.core.node.memory.evictor import Evictor
 from zkv.core.node.memory.expiration import Expiration
 from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.replication.read_leases import ReadLeases
+from zkv.core.node.serving import executor
 from zkv.core.node.serving.executor import Executor
 from zkv.core.node.serving.handlers.ranges import RangeHandler
 from zkv.core.node.storage.locks import Claim, Locks
@@ -228,7 +229,7 @@ def rule_44_locked_entries_expire_on_access(patch: Patch) -> None:
 @transaction_mutation
 def rule_44_expired_entries_read(patch: Patch) -> None:
     """An operation reads an expired entry that a lock has kept."""
-    patch.edit(Executor, "_evaluate", "0 < entry[2] <= state.cluster_ms", "False")
+    patch.set(executor, "_has_expired", lambda expires_ms, cluster_ms: False)
 
 
 @transaction_mutation

@@ -37,5 +37,9 @@ def rule_57_change_confirmed_at_once(patch: Patch) -> None:
 @user_mutation
 def rule_57_new_node_serves_with_any_table(patch: Patch) -> None:
     """A node that has just started serves clients before it has the manager's table."""
-    assignment = "self._managers_digest = digest"
-    patch.edit(NodeUsers, "on_manager_digest", assignment, f"{assignment}; self.is_current = True")
+
+    def on_manager_digest(self: NodeUsers, digest: int, *, is_welcome: bool) -> None:
+        original(self, digest, is_welcome=is_welcome)
+        self.is_current = True
+
+    original = patch.set(NodeUsers, "on_manager_digest", on_manager_digest)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
-from typing import Final
+from typing import Any
 
 from zkv.core import operations
 from zkv.core.client import sending
@@ -19,7 +19,7 @@ from zkv.core.node.waits import keys
 from zkv.core.node.waits.audiences import Audience
 from zkv.core.node.waits.interests import Round
 from zkv.core.node.waits.keys import KeyInterest
-from zkv.core.node.waits.prefixes import PrefixInterests
+from zkv.core.node.waits.prefixes import PrefixInterest, PrefixInterests
 from zkv.core.node.waits.recent_keys import RecentKeys
 from zkv.core.node.waits.subscriptions import Subscriptions
 from zkv.core.node.waits.watch import Watches
@@ -27,13 +27,22 @@ from zkv.core.protocol import wire
 from zkv.sim.mutations.catalog import group_mutation, mutation, transaction_mutation
 from zkv.sim.mutations.patch import Patch
 
-_VERSION: Final = "self.state.storage.store.version(shards[0], key)"
+
+def _replace_awaited_version(patch: Patch, replace: Callable[[int, int], int]) -> None:
+    """Give each new interest in a key the version `replace(the client's version, the key's present version)`."""
+
+    def init(self: KeyInterest, subscription: Any, row: Any, shard: int, index: Any) -> None:
+        name, key, version, call = row
+        version = replace(version, index.state.storage.store.version(shard, key))
+        original(self, subscription, (name, key, version, call), shard, index)
+
+    original = patch.set(KeyInterest, "__init__", init)
 
 
 @transaction_mutation
 def rule_55_present_version_not_compared(patch: Patch) -> None:
     """A new interest in a key waits for the next write, although the key has changed already."""
-    patch.edit(Subscriptions, "_add", "details[0], details[1]), shards[0]", f"{_VERSION}, details[1]), shards[0]")
+    _replace_awaited_version(patch, lambda version, present: present)
 
 
 @transaction_mutation
@@ -45,14 +54,18 @@ def rule_55_tombstone_not_compared(patch: Patch) -> None:
 @mutation
 def rule_55_earlier_events_not_searched(patch: Patch) -> None:
     """A new watch gets only the events that follow its registration."""
-    tokens = "list(map(self._prefixes.token_of, shards))"
-    patch.edit(Subscriptions, "_add", "details[1]), self._prefixes", f"{tokens}), self._prefixes")
+
+    def init(self: PrefixInterest, subscription: Any, row: Any, index: PrefixInterests) -> None:
+        name, prefix, shards, _ = row
+        original(self, subscription, (name, prefix, shards, list(map(index.token_of, shards))), index)
+
+    original = patch.set(PrefixInterest, "__init__", init)
 
 
 @transaction_mutation
 def rule_55_results_sent_before_the_commit(patch: Patch) -> None:
     """A wait for a key gets a state that the backups do not have yet."""
-    patch.edit(KeyInterest, "examine", "if is_committed else", "if True else")
+    patch.set(KeyInterest, "_is_committed", lambda self, position: True)
 
 
 @mutation
@@ -107,7 +120,7 @@ def rule_55_backups_pin_nothing(patch: Patch) -> None:
 @mutation
 def rule_55_answered_poll_held_again(patch: Patch) -> None:
     """A node holds the retry of a poll whose reply was lost, so the results in that reply never arrive."""
-    patch.edit(Subscriptions, "_subscription_for", " and known.poll is not None", "")
+    patch.set(Subscriptions, "_repeats_held_poll", lambda self, poll, known: poll.number == known.number)
 
 
 @mutation
@@ -131,8 +144,7 @@ def rule_55_isolated_primary_holds_polls(patch: Patch) -> None:
 @transaction_mutation
 def rule_55_later_epoch_answered(patch: Patch) -> None:
     """A former primary reports its old state as a change to a client that has read from its successor."""
-    version = f"details[0] if details[0] <= {_VERSION} else 1"
-    patch.edit(Subscriptions, "_add", "details[0], details[1]), shards[0]", f"{version}, details[1]), shards[0]")
+    _replace_awaited_version(patch, lambda version, present: version if version <= present else 1)
 
 
 @transaction_mutation

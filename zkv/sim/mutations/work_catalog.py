@@ -6,7 +6,7 @@ from zkv.core.node.execution import item_waits
 from zkv.core.node.memory import evictor, expiration, garbage, sweep
 from zkv.core.node.replication import backfill
 from zkv.core.node.serving.handlers.multi_shard_scans import MultiScanHandler
-from zkv.core.node.serving.scan import Scans
+from zkv.core.node.serving.open_scans import Scans
 from zkv.core.node.storage import chores, copies
 from zkv.core.node.waits import keys, watch
 from zkv.core.node.waits.audiences import Audiences

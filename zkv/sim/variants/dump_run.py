@@ -23,7 +23,7 @@ from typing import Final
 from zkv.checkers.linearizability import CLOCK_SKEW_MS, EXPIRING, LOADED, NOT_DONE, OK, Operation
 from zkv.checkers.violations import Violation
 from zkv.core import operations
-from zkv.core.node.serving import scan
+from zkv.core.node.serving import open_scans
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
 from zkv.sim.checks.dump_moment import check_one_moment
@@ -96,7 +96,7 @@ class DumpPart(Part):
 
     def overrides(self) -> AbstractContextManager[None]:
         """Choose how soon nodes discard idle scans, which may be much sooner than usual."""
-        return overridden([(scan, "IDLE_MS", self.rng.choice((100.0, 400.0, 10_000.0)))])
+        return overridden([(open_scans, "IDLE_MS", self.rng.choice((100.0, 400.0, 10_000.0)))])
 
     def start(self) -> None:
         for part in self.run.parts_of(TransactionPart):

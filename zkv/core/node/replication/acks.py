@@ -29,7 +29,7 @@ class AckHandler:
             return
         if refusals and max(refusals).shard >= len(state.map.shards):
             raise Malformed(f"invalid acknowledgement: refusal for unknown shard {max(refusals).shard}")
-        self.manager_link.record_peer_reply(peer, state.now_ms)
+        self.manager_link.peer_silence.record_reply(peer, state.now_ms)
         if refusals:
             state.timer.request()
         for shard, _, epoch in refusals:

@@ -111,7 +111,7 @@ class LeaseRenewal:
         if header.sender in self.backup.distrusted:
             return
         self._record_time(cluster_ms)
-        self.manager_link.record_peer_activity(header.sender, state.now_ms)
+        self.manager_link.peer_silence.record_activity(header.sender, state.now_ms)
         state.peers.grants.record_grant(header.sender, state.now_ms)
         synced = state.peers.synced_seq_of(state.peers.incoming.get(header.sender))
         grant = Grant(token, synced, spare_bytes, self._backfill_bytes_per_primary(), self._shared_time_ms())
@@ -129,6 +129,6 @@ class LeaseRenewal:
             state.peers.spare_bytes[header.sender] = spare_bytes
             state.peers.backfill_bytes[header.sender] = backfill_bytes
             state.peers.backfilled_bytes[header.sender] = 0
-            self.manager_link.record_peer_reply(header.sender, state.now_ms)
+            self.manager_link.peer_silence.record_reply(header.sender, state.now_ms)
             stream.round_trip.record(state.now_ms - state.peers.leases.confirmed_ms(header.sender))
             self.primary.refresh_leases()
