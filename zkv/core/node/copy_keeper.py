@@ -67,7 +67,9 @@ class CopyKeeper:
         adopted = set()
         leaving: list[CopyReport] = []
         count = len(stale.copies)
-        for shard in changed if old.version else ():
+        if not old.version:
+            changed = ()  # the first map has no earlier entries to compare with
+        for shard in changed:
             before = old.shards[shard]
             after = state.map.shards[shard]
             self._settled_ms.pop(shard, None)
@@ -80,8 +82,10 @@ class CopyKeeper:
                     adopted.add(shard)
             elif shard in stale.copies:
                 stale.loading.discard(shard)
-            elif (report := self._describe(old, shard)) and self.must_keep(shard, before, after):
-                leaving.append(report)
+            else:
+                report = self._describe(old, shard)
+                if report and self.must_keep(shard, before, after):
+                    leaving.append(report)
         stale.loading |= adopted
         self._set_aside(leaving)
         if leaving or len(stale.copies) != count:
@@ -246,7 +250,8 @@ class CopyKeeper:
             self._logged_ms.pop(shard, None)
             return False
         has_lasted = state.now_ms - self._logged_ms.setdefault(shard, state.now_ms) >= 2 * dead_ms
-        return has_lasted or any(self.manager_link.has_heard(boot, state.now_ms - dead_ms) for boot in logging)
+        silence = self.manager_link.peer_silence
+        return has_lasted or any(silence.has_heard(boot, state.now_ms - dead_ms) for boot in logging)
 
     def _make_room(self) -> None:
         """Discard copies in memory while they exceed the room that the store leaves, unless they may be the last."""
@@ -254,6 +259,9 @@ class CopyKeeper:
         sizes = {shard: copy.memory.bytes for shard, copy in self._stale.copies.items() if copy.memory}
         excess_bytes = storage.used_bytes + sum(sizes.values()) - storage.limit_bytes
         for shard, size in sizes.items():
-            if excess_bytes > 0 and size and not self._is_lost(shard) and shard not in self._stale.loading:
+            if excess_bytes <= 0 or not size:
+                continue
+            is_needed = self._is_lost(shard) or shard in self._stale.loading
+            if not is_needed:
                 storage.drop_stale(shard)
                 excess_bytes -= size
