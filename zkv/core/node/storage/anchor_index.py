@@ -31,7 +31,10 @@ class AnchorIndex:
 
     def update(self, shard: int, name: str | bytes, anchor: bytes, *, exists: bool) -> None:
         """Add or remove the anchor of the collection under the key `name`."""
-        (self.anchors[shard].add if exists else self.anchors[shard].remove)(anchor)
+        if exists:
+            self.anchors[shard].add(anchor)
+        else:
+            self.anchors[shard].remove(anchor)
         self._order.update(shard, anchor, exists=exists)
         owner = owner_of(name)
         if owner is not None:

@@ -220,8 +220,13 @@ class StoreContents:
 
     def count_keys_in(self, shard: int) -> int:
         """Return the part of `count_keys` that is in one shard."""
-        own = (shard in self.locks.marks) + (shard in self.locks.with_ended_streams)
-        return self.count_in(shard) - own - self.collections.members.count_in(shard)
+        count = self.count_in(shard) - self.collections.members.count_in(shard)
+        # These two entries describe the whole shard.
+        if shard in self.locks.marks:
+            count -= 1
+        if shard in self.locks.with_ended_streams:
+            count -= 1
+        return count
 
     def count_keys(self) -> int:
         """Return `count` without the members of collections, so that a collection counts once."""

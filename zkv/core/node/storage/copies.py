@@ -149,14 +149,19 @@ class Copier:
 
     def count_waiting(self, shard: int) -> int:
         """Return the number of copies that wait for a chore. Callers that act for clients must limit it."""
-        return self._waiting_lists.get(shard, 0) + (len(self._waiting[shard][1]) if shard in self._waiting else 0)
+        count = self._waiting_lists.get(shard, 0)
+        if shard in self._waiting:
+            _, copies = self._waiting[shard]
+            count += len(copies)
+        return count
 
     def count_in_use(self, shard: int) -> int:
         """Return the number of copies of a shard that have not been dropped, and so keep its objects in memory."""
         return len(self._in_use.get(shard, ()))
 
     def _copy(self, shard: int, *, with_entries: bool, has_time: bool = True) -> TableCopy:
-        self._in_use[shard].add(copy := self._begin(shard, with_entries=with_entries, has_time=has_time))
+        copy = self._begin(shard, with_entries=with_entries, has_time=has_time)
+        self._in_use[shard].add(copy)
         return copy
 
     def _begin(self, shard: int, *, with_entries: bool, has_time: bool) -> TableCopy:
@@ -167,7 +172,8 @@ class Copier:
             self._waiting[shard] = self._acquire(shard), []
             self._chores.add(self._round(shard, *self._waiting[shard]))
         layered, copies = self._waiting[shard]
-        copies.append(copy := TableCopy(self._chores, len(table), with_entries=with_entries))
+        copy = TableCopy(self._chores, len(table), with_entries=with_entries)
+        copies.append(copy)
         if copy.undo_log is not None:
             layered.undo_logs.append(copy.undo_log)
         return copy

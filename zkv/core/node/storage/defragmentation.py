@@ -52,10 +52,12 @@ def _move(store: Store, shard: int, keys: list[str | bytes]) -> int:
         if entry is None:
             continue
         originals.append((key, entry))
-        key = key if is_tuple(key) or is_member(key) else reallocate(key)  # an index would keep the original alive
+        if not is_tuple(key) and not is_member(key):  # an index would keep the original alive
+            key = reallocate(key)
         table[key] = reallocate(entry)
         store.ledger.exchange_key(shard, key)
-        if store.expiry.count and (expires_ms := expires_ms_of(entry)):
+        expires_ms = expires_ms_of(entry) if store.expiry.count else 0
+        if expires_ms:
             store.expiry.remove(shard, key, expires_ms)  # the timing wheel refers to the key as well
             store.expiry.add(shard, key, expires_ms)
         size += size_of_stored(entry)

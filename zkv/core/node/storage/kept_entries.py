@@ -75,5 +75,6 @@ class KeptEntries:
         if not self._copy.is_complete:
             return None
         keys = list(islice(self._remaining, count))
-        self.is_exhausted |= len(keys) < count
+        if len(keys) < count:
+            self.is_exhausted = True
         return keys

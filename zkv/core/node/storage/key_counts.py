@@ -74,7 +74,8 @@ class KeyCounts:
 
     def add_all(self, shards: Sequence[int], keys: Sequence[Any], change: int) -> None:
         """Do what `add` does for columns of shards and keys."""
-        if not keys or (key_class := _common_class(keys)) is None:
+        key_class = _common_class(keys) if keys else None
+        if key_class is None:
             for shard, key in zip(shards, keys, strict=True):
                 self.add(shard, key, change)
             return

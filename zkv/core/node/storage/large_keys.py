@@ -40,7 +40,9 @@ class LargeKeys:
         floor = self.floor
         if max(sizes) > floor:
             rows: Iterable[tuple[Any, int]] = zip(keys, shards, strict=True)
-            self._shards.update(rows if min(sizes) > floor else compress(rows, map(floor.__lt__, sizes)))
+            if min(sizes) <= floor:
+                rows = compress(rows, map(floor.__lt__, sizes))
+            self._shards.update(rows)
             if len(self._shards) >= 2 * KEPT:
                 self.trim()
 
@@ -48,7 +50,8 @@ class LargeKeys:
         """Return (size, shard, key) of the remembered keys that are still large, largest first."""
         size_of = self._size_of
         least = self._least
-        rows = [(size, shard, key) for key, shard in self._shards.items() if (size := size_of(shard, key)) > least]
+        measured = [(size_of(shard, key), shard, key) for key, shard in self._shards.items()]
+        rows = [(size, shard, key) for size, shard, key in measured if size > least]
         return sorted(rows, key=itemgetter(0), reverse=True)
 
     def trim(self) -> None:

@@ -159,7 +159,8 @@ class Ledger:
 
     def set_own_shards(self, shards: Iterable[int]) -> None:
         """Choose the shards over which each account keeps `own_bytes` and `own_keys`."""
-        self._own_shards = own = frozenset(shards)
+        own = frozenset(shards)
+        self._own_shards = own
         for account in self.accounts.values():
             account.own_bytes = sum(map(account.bytes.__getitem__, own.intersection(account.bytes)))
             account.own_keys = sum(map(account.keys.__getitem__, own.intersection(account.keys)))
@@ -196,7 +197,10 @@ class Ledger:
 
         The ledger calls this as its lists grow. Others call it when members are added, and from time to time.
         """
-        if not self._counts or self._given_up_bytes_per_key or (entries := self._store.count()) < REVIEW_KEYS:
+        if not self._counts or self._given_up_bytes_per_key:
+            return
+        entries = self._store.count()
+        if entries < REVIEW_KEYS:
             return
         if grown is not None and grown not in self.accounts and 2 * self._counts.get(grown, 0) > entries:
             self._set_unlisted(grown)
@@ -218,7 +222,10 @@ class Ledger:
             self._request_pass(_OPTIONAL)
 
     def _set_unlisted(self, namespace: str | None) -> None:
-        former, self.unlisted, self._unlisted_starts = self.unlisted, namespace, _starts_of(namespace)
+        starts = _starts_of(namespace)
+        former = self.unlisted
+        self.unlisted = namespace
+        self._unlisted_starts = starts
         if namespace is not None:
             self._drop_lists(namespace)
         if former is not None:
@@ -243,7 +250,8 @@ class Ledger:
     def _listed_owner(self, key: Any) -> str | None:
         """Return the namespace of a key, or None if the key needs no list."""
         if self.unlisted == "":
-            if not key.startswith(MARKER if type(key) is str else MARKER_BYTES):
+            marker = MARKER if type(key) is str else MARKER_BYTES
+            if not key.startswith(marker):
                 return None
         elif key.startswith(self._unlisted_starts[type(key)]):
             return None
@@ -255,7 +263,9 @@ class Ledger:
         if self.unlisted != "":
             return self.unlisted is not None and common_owner(keys) == self.unlisted
         try:
-            return MARKER not in "".join(keys) if type(keys[0]) is str else MARKER_BYTES not in b"".join(keys)
+            if type(keys[0]) is str:
+                return MARKER not in "".join(keys)
+            return MARKER_BYTES not in b"".join(keys)
         except TypeError:  # there are both str and bytes keys
             return False
 
@@ -280,13 +290,15 @@ class Ledger:
             return
         lists = self._lists.setdefault(shard, {})
         listed = lists.setdefault(namespace, {})
-        self._grow(namespace, LISTED_KEY_BYTES * len(keys) + (0 if listed else LIST_BYTES))
+        new_list_bytes = 0 if listed else LIST_BYTES
+        self._grow(namespace, LISTED_KEY_BYTES * len(keys) + new_list_bytes)
         if isinstance(listed, dict) and len(listed) + len(keys) >= SPLIT_AT_ONCE_KEYS:
             listed = lists[namespace] = SplitDict(listed.items())
         listed.update(zip(keys, repeat(0)))
         add_to(self._counts, namespace, len(keys))
-        for key in keys if namespace in self.accounts else ():
-            self._measure(namespace, shard, key)
+        if namespace in self.accounts:
+            for key in keys:
+                self._measure(namespace, shard, key)
         if self._counts[namespace] % REVIEW_KEYS < len(keys):
             self.review(namespace)
 
@@ -299,9 +311,11 @@ class Ledger:
             keys = lists[namespace] = {}
         elif key in keys:
             return
-        self._grow(namespace, LISTED_KEY_BYTES if keys else LISTED_KEY_BYTES + LIST_BYTES)
+        new_list_bytes = 0 if keys else LIST_BYTES
+        self._grow(namespace, LISTED_KEY_BYTES + new_list_bytes)
         keys[key] = 0
-        count = self._counts[namespace] = self._counts.get(namespace, 0) + 1
+        count = self._counts.get(namespace, 0) + 1
+        self._counts[namespace] = count
         if count % REVIEW_KEYS == 0:
             if isinstance(keys, dict) and len(keys) >= SPLIT_AT_ONCE_KEYS:
                 lists[namespace] = SplitDict(keys.items())
@@ -310,13 +324,20 @@ class Ledger:
     def remove(self, shard: int, key: Key) -> None:
         """Record that a tombstone has left its table."""
         lists = self._lists.get(shard)
-        if lists and (namespace := self._listed_owner(key)) in lists:
-            keys = lists[namespace]
-            if keys.pop(key, None) is not None:
-                add_to(self._counts, namespace, -1)
-                self._grow(namespace, -LISTED_KEY_BYTES if keys else -LISTED_KEY_BYTES - LIST_BYTES)
-                if not keys:
-                    del lists[namespace]
+        if not lists:
+            return
+        namespace = self._listed_owner(key)
+        if namespace not in lists:
+            return
+        keys = lists[namespace]
+        if keys.pop(key, None) is None:
+            return
+        add_to(self._counts, namespace, -1)
+        if keys:
+            self._grow(namespace, -LISTED_KEY_BYTES)
+        else:
+            self._grow(namespace, -LISTED_KEY_BYTES - LIST_BYTES)
+            del lists[namespace]
 
     def measure(self, shard: int, key: Key) -> None:
         """Record that the size of a key may have changed."""
@@ -336,8 +357,12 @@ class Ledger:
 
     def _measure(self, namespace: str, shard: int, key: Key) -> None:
         keys = self._lists.get(shard, _NO_KEYS).get(namespace)
-        if keys is None or (former := keys.get(key)) is None:
-            return  # a key that is not listed yet is measured when it is
+        # A key that is not listed yet is measured when it is.
+        if keys is None:
+            return
+        former = keys.get(key)
+        if former is None:
+            return
         is_exempt = type(key) is bytes and _holds_messages(self._store, shard, key)
         size = 0 if is_exempt else self._store.quota_size_of(shard, key)
         if size == former:
@@ -345,7 +370,11 @@ class Ledger:
         keys[key] = _SHARED_SIZES[size] if size < len(_SHARED_SIZES) else size
         account = self.accounts[namespace]
         add_to(account.bytes, shard, size - former)
-        created = bool(size) - bool(former)
+        created = 0
+        if not former:  # only a key that does not count has the size 0
+            created = 1
+        elif not size:
+            created = -1
         if created:
             add_to(account.keys, shard, created)
         if shard in self._own_shards:
@@ -355,7 +384,10 @@ class Ledger:
     def exchange_key(self, shard: int, key: Key) -> None:
         """Make the list hold this object for its key, so that it does not keep the former object in memory."""
         lists = self._lists.get(shard)
-        if lists and (namespace := self._listed_owner(key)) in lists:
+        if not lists:
+            return
+        namespace = self._listed_owner(key)
+        if namespace in lists:
             keys = lists[namespace]
             if key in keys:
                 keys[key] = keys.pop(key)
@@ -402,7 +434,9 @@ class Ledger:
         """Advance `passes` by one step's work, or until it yields None. Then let the other chores go first."""
         spent = 0
         for cost in passes:
-            if cost is None or (spent := spent + cost) >= STEP_COST:
+            if cost is not None:
+                spent += cost
+            if cost is None or spent >= STEP_COST:
                 self._store.chores.add(self._take_turn(passes))
                 yield cost or 1
                 return
@@ -426,15 +460,22 @@ class Ledger:
     def _visit(self, shard: int, keys: Sequence[Key]) -> int:
         """List and measure those of `keys` that the present pass is for. Return how many had to be examined."""
         is_for_all = _OPTIONAL in self._in_pass
-        if not is_for_all and (namespace := common_owner(keys)) is not None and namespace not in self._in_pass:
-            return 0
+        if not is_for_all:
+            common = common_owner(keys)
+            if common is not None and common not in self._in_pass:
+                return 0  # all of the keys belong to another namespace
         table = self._store.view(shard)
         for key in keys:
             namespace = self._listed_owner(key)
-            if namespace is not None and (is_for_all or namespace in self._in_pass) and key in table:
-                self._add(namespace, shard, key)
-                if namespace in self.accounts:
-                    self._measure(namespace, shard, key)
+            if namespace is None:
+                continue
+            if not is_for_all and namespace not in self._in_pass:
+                continue
+            if key not in table:
+                continue  # it has been removed since the keys were copied
+            self._add(namespace, shard, key)
+            if namespace in self.accounts:
+                self._measure(namespace, shard, key)
         return len(keys)
 
 
@@ -459,7 +500,8 @@ def _starts_of(namespace: str | None) -> dict[type, Any]:
         return {str: (), bytes: INTERNAL_PREFIXES}
     prefix = prefix_of(namespace).encode("latin-1", "replace")
     tuples = (with_partition_prefix(start, prefix) for start in PARTITION_TYPES)
-    return {str: prefix_of(namespace), bytes: ((prefix, *tuples) if namespace.isascii() else ()) + INTERNAL_PREFIXES}
+    own_starts = (prefix, *tuples) if namespace.isascii() else ()
+    return {str: prefix_of(namespace), bytes: own_starts + INTERNAL_PREFIXES}
 
 
 def _holds_messages(store: LedgerSource, shard: int, key: Key) -> bool:

@@ -48,7 +48,10 @@ class Claim:
         reads: list[Key] = list(map(_KEY, step.reads))
         writes: list[Key] = []
         for step_op in step.ops:
-            (writes if step_op.op in operations.WRITES else reads).append(step_op.key)
+            if step_op.op in operations.WRITES:
+                writes.append(step_op.key)
+            else:
+                reads.append(step_op.key)
         return cls(reads, writes, map(_BOUNDS, step.ranges))
 
     @cached_property
@@ -170,7 +173,10 @@ class KeyIndex:
 
     @staticmethod
     def _keys_of(lock: OpenTransaction) -> set[Key | None]:
-        return {*lock.claim.reads, *lock.claim.writes, *([None] if lock.claim.ranges else [])}
+        keys: set[Key | None] = {*lock.claim.reads, *lock.claim.writes}
+        if lock.claim.ranges:
+            keys.add(None)  # see `_by_key`
+        return keys
 
 
 class FinishedIntents:
@@ -247,10 +253,14 @@ class Locks:
             if value is None:  # only a backfill removes this entry or the next
                 del self.marks[shard]
         elif key == ended_streams_key(shard):
-            (self.with_ended_streams.discard if value is None else self.with_ended_streams.add)(shard)
+            if value is None:
+                self.with_ended_streams.discard(shard)
+            else:
+                self.with_ended_streams.add(shard)
         elif type(value) is bytes:  # anything else is a delete, or comes from a faulty peer
             self.size += len(value)
-            lock = self.by_shard.setdefault(shard, {})[key] = OpenTransaction(version, value)
+            lock = OpenTransaction(version, value)
+            self.by_shard.setdefault(shard, {})[key] = lock
             if shard in self._indexes:
                 self._indexes[shard].add(lock)
         elif former is not None:
@@ -284,9 +294,13 @@ class Locks:
 
     def may_block(self, shards: Iterable[int], keys: Iterable[Key]) -> bool:
         """Return False if no transaction in `shards` has locked any of `keys`, so that none of them needs `blocks`."""
-        if not (self.by_shard and (with_locks := self.by_shard.keys() & shards)):
+        if not self.by_shard:
             return False
-        distinct, ranges = set(keys), []  # no loop over the keys runs in Python
+        with_locks = self.by_shard.keys() & shards
+        if not with_locks:
+            return False
+        distinct = set(keys)  # no loop over the keys runs in Python
+        ranges = []
         for shard in with_locks:
             for lock in self._candidates(shard, distinct):
                 if not (lock.claim.reads.isdisjoint(distinct) and lock.claim.writes.isdisjoint(distinct)):
@@ -312,7 +326,10 @@ class Locks:
         if shard not in self.by_shard:
             return False
         for lock in self._candidates(shard, (key,)):
-            if lock.claim.covers(key) if writes else (key in lock.claim.writes and lock.is_prepared):
+            if writes:
+                if lock.claim.covers(key):  # any lock keeps a write out (SAFETY 44)
+                    return True
+            elif key in lock.claim.writes and lock.is_prepared:  # only a prepared write keeps a read out (SAFETY 45)
                 return True
         return False
 
@@ -335,7 +352,11 @@ class Locks:
     def conflicts(self, shard: int, own_key: bytes, claim: Claim) -> bool:
         """Return whether `claim` conflicts with the locks of a transaction other than that with `own_key`."""
         transactions = self.by_shard.get(shard, {})
-        others = transactions.values() if claim.ranges else self._candidates(shard, chain(claim.reads, claim.writes))
+        others: Iterable[OpenTransaction]
+        if claim.ranges:
+            others = transactions.values()  # the index cannot find the writes into a range
+        else:
+            others = self._candidates(shard, chain(claim.reads, claim.writes))
         own = transactions.get(own_key)
         return any(lock is not own and claim.conflicts_with(lock.claim) for lock in others)
 

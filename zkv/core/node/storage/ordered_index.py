@@ -72,7 +72,10 @@ class OrderedIndex:
 
     def update(self, shard: int, key: bytes, *, exists: bool) -> int:
         """Add or remove a key, and return the change in the number of keys."""
-        return 0 if exists == (key in self._by_shard.get(shard, ())) else self.apply(shard, ((key, exists),))
+        is_listed = key in self._by_shard.get(shard, ())
+        if exists == is_listed:
+            return 0
+        return self.apply(shard, ((key, exists),))
 
     def apply(self, shard: int, changes: Sequence[tuple[bytes, bool]]) -> int:
         """Do what `update` does for each (key, exists). The caller knows that each is a change."""
@@ -86,8 +89,12 @@ class OrderedIndex:
             _remove_all(keys, sorted(map(itemgetter(0), changes)))
             return -len(changes)
         for key, exists in changes:
-            (keys.add if exists else keys.remove)(key)
-            growth += 1 if exists else -1
+            if exists:
+                keys.add(key)
+                growth += 1
+            else:
+                keys.remove(key)
+                growth -= 1
         return growth
 
     def remove_all(self, shard: int, keys: Iterable[bytes]) -> None:

@@ -137,8 +137,10 @@ class Overflow:
     def set_limit(self, limit_bytes: int) -> None:
         """Set the node's memory limit. A limit of 0 turns spilling off."""
         self.max_bytes = SPILL_THRESHOLD * limit_bytes
-        self.lacks_locations |= limit_bytes > 0 and not self.was_on and self.store.bytes > 0
-        self.was_on |= limit_bytes > 0
+        if limit_bytes > 0 and not self.was_on:
+            if self.store.bytes > 0:
+                self.lacks_locations = True
+            self.was_on = True
 
     @property
     def overhead_bytes(self) -> int:
@@ -159,7 +161,7 @@ class Overflow:
                     self._forget_if_stale(shard, key)
                     continue
                 entry = store.entry(shard, key)
-                count = count + 1
+                count += 1
                 if version_of(entry) != version:
                     continue
                 packed = wire.pack(value)
@@ -177,7 +179,9 @@ class Overflow:
 
     def forget_cleared(self, shard: int, keys: Iterable[str | bytes]) -> None:
         """Forget the values that these keys had before their shard was cleared, or their range was deleted."""
-        for key in keys if self._spillable else ():
+        if not self._spillable:
+            return
+        for key in keys:
             self._forget_if_stale(shard, key)
 
     def _forget_if_stale(self, shard: int, key: str | bytes) -> None:
@@ -189,7 +193,9 @@ class Overflow:
         """Allow the value of key `name` to be spilled and replaced with `stub`."""
         known = self._spillable.get(name)
         freed_bytes = size_of_stored(self.store.entry(*name)) - size_of_stored(stub)
-        self.spillable_bytes += freed_bytes - (_freed_by(known) if known is not None else 0)
+        self.spillable_bytes += freed_bytes
+        if known is not None:
+            self.spillable_bytes -= _freed_by(known)
         self._spillable[name] = stub + _FREED.pack(freed_bytes)
 
     def spill(self, added: int = 0) -> None:
@@ -199,7 +205,9 @@ class Overflow:
         max_bytes = self.max_bytes
         pinned: list[tuple[Name, bytes]] = []
         left = SPILLED_AT_ONCE + added
-        while left and max_bytes and spillable and store.bytes + HELD_BYTES * len(spillable) > max_bytes:
+        while left and max_bytes and spillable:
+            if store.bytes + HELD_BYTES * len(spillable) <= max_bytes:
+                break  # enough has been spilled
             name, stub = spillable.popitem(last=False)
             if name in self._pinned:
                 pinned.append((name, stub))
@@ -285,8 +293,9 @@ class Overflow:
         if lacking:
             return None
         found = {entry: self._read_once[entry] for entry in missing}
-        for entry in () if keep else found:
-            self._read_once_bytes -= size_of_stored(self._read_once.pop(entry))
+        if not keep:
+            for entry in found:
+                self._read_once_bytes -= size_of_stored(self._read_once.pop(entry))
         return [found.get(entry, entry) if isinstance(entry, bytes) else entry for entry in entries]
 
     def size_of_all(self, entries: Sequence[StoredEntry]) -> int:
@@ -315,7 +324,12 @@ class Overflow:
         """Remove and return the reads for the runtime to perform, each as (entry for `on_value_read`, location)."""
         wanted = self._wanted
         self._wanted = []
-        return [(entry, location) for entry in wanted if (location := location_of(entry)) is not None]
+        reads = []
+        for entry in wanted:
+            location = location_of(entry)
+            if location is not None:
+                reads.append((entry, location))
+        return reads
 
     def on_value_read(self, entry: bytes, content: bytes | None) -> None:
         """Accept a value that the runtime has read. `content` is None if the read failed."""
@@ -391,9 +405,11 @@ def _freed_by(item: bytes) -> int:
 
 def _may_spill(key: object, value: object) -> bool:
     """Return whether a value may be spilled. Headers, records, intents and anchors never are."""
-    return is_spillable(value) and (
-        not is_internal(key) or (isinstance(key, bytes) and is_member(key) and not is_anchor(key))
-    )
+    if not is_spillable(value):
+        return False
+    if not is_internal(key):
+        return True
+    return isinstance(key, bytes) and is_member(key) and not is_anchor(key)
 
 
 def _find(packed: bytes, body: bytes, begin: int) -> int:

@@ -155,16 +155,25 @@ class Registry:
 
     def spilled_size_of(self, shard: int, name: Key) -> int:
         """Return the length of the spilled values of the collection under a key."""
-        return self.spilled[shard].get(self.live_anchor(shard, name) or b"", 0) if shard in self.spilled else 0
+        if shard not in self.spilled:
+            return 0
+        anchor = self.live_anchor(shard, name) or b""  # no generation has an empty anchor
+        return self.spilled[shard].get(anchor, 0)
 
     def whole_size(self, shard: int, anchor: bytes) -> int:
         """Return the size of a generation, in memory and on disk."""
-        size = self._sizes[shard].get(anchor, 0) if shard in self._sizes else 0
-        return size + self.spilled[shard].get(anchor, 0) if shard in self.spilled else size
+        size = 0
+        if shard in self._sizes:
+            size += self._sizes[shard].get(anchor, 0)
+        if shard in self.spilled:
+            size += self.spilled[shard].get(anchor, 0)
+        return size
 
     def quota_size(self, shard: int, anchor: bytes | None) -> int:
         """Return the size with which a quota counts a generation, or 0 for None."""
-        return 0 if anchor is None else self.whole_size(shard, anchor) - self.surplus.get(shard, {}).get(anchor, 0)
+        if anchor is None:
+            return 0
+        return self.whole_size(shard, anchor) - self.surplus.get(shard, {}).get(anchor, 0)
 
     def largest(self) -> list[tuple[int, int, Key]]:
         """Return (size, shard, key) of the collections that `large` remembers, largest first."""
@@ -223,7 +232,9 @@ class Registry:
 
         `changes` has (key, whether it exists now) for each member that was created or deleted.
         """
-        added = self.members.apply(shard, changes) if changes else 0
+        added = 0
+        if changes:
+            added = self.members.apply(shard, changes)
         if added > 0:
             self.created += added
             if self.created % REVIEW_KEYS < added:
@@ -231,12 +242,18 @@ class Registry:
         anchors = changes.count((anchor, True)) - changes.count((anchor, False))
         overhead = KEY_BYTES * added + ANCHOR_BYTES * anchors
         self._resize(shard, anchor, grown_bytes + overhead)
-        if anchors:
-            (self._add_anchor if anchors > 0 else self._remove_anchor)(shard, anchor)
-        if changes and anchor in self._streams.get(shard, ()) and min(changes)[0] < anchor + SCOPE:
-            self._follow_groups(shard, anchor)
-        if self._ledger.accounts and (name := self._names[shard].get(anchor)) is not None:
-            self._ledger.measure(shard, name)
+        if anchors > 0:
+            self._add_anchor(shard, anchor)
+        elif anchors < 0:
+            self._remove_anchor(shard, anchor)
+        if changes and anchor in self._streams.get(shard, ()):
+            lowest_key, _ = min(changes)
+            if lowest_key < anchor + SCOPE:  # the record of a group may have been created or deleted
+                self._follow_groups(shard, anchor)
+        if self._ledger.accounts:
+            name = self._names[shard].get(anchor)
+            if name is not None:
+                self._ledger.measure(shard, name)
         return overhead
 
     def remove_members(self, shard: int, keys: Sequence[bytes], freed_bytes: int) -> int:

@@ -28,7 +28,9 @@ def namespace_of_scan(prefix: Key) -> str | None:
 
 def namespace_of_dump(prefix: Key) -> str | None:
     """Return the namespace that the prefix of a dump names, or None if it is a dump of everything."""
-    return (split(prefix)[0] or "") if prefix else None
+    if not prefix:
+        return None
+    return split(prefix)[0] or ""
 
 
 def matching(prefix: Any, keys: Collection[Any]) -> list[Any]:
@@ -38,7 +40,12 @@ def matching(prefix: Any, keys: Collection[Any]) -> list[Any]:
         found = list(compress(keys, map(kind.startswith, keys, repeat(prefix))))
     except TypeError:  # some key has the other type
         found = [key for key in keys if type(key) is kind and key.startswith(prefix)]
-    return [key for key in found if not key.startswith(hidden)] if found and (hidden := hidden_from(prefix)) else found
+    if not found:
+        return found
+    hidden = hidden_from(prefix)
+    if not hidden:
+        return found
+    return [key for key in found if not key.startswith(hidden)]
 
 
 def is_selected(prefix: Key, key: Key) -> bool:

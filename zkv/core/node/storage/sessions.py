@@ -79,11 +79,17 @@ class SessionPart(NamedTuple):
         results = (None,) * count if self.results is None else self.results
         return zip(indices, self.shards, self.versions, results, strict=True)
 
+    def rows_outside(self, shards: Container[int]) -> list[tuple[int, int, int, Any]]:
+        """Return the `rows` of the operations on other shards than these."""
+        return [(index, shard, version, result) for index, shard, version, result in self.rows() if shard not in shards]
+
     @classmethod
     def of_rows(cls, rows: Sequence[tuple[int, int, int, Any]]) -> SessionPart:
         """Build a part from one or more rows. This is the inverse of `rows`."""
         indices, shards, versions, results = zip(*rows, strict=True)
-        return cls(indices, shards, versions, None if set(results) == {None} else results)
+        if set(results) == {None}:
+            return cls(indices, shards, versions, None)
+        return cls(indices, shards, versions, results)
 
 
 class BatchRecord:
@@ -157,7 +163,9 @@ class BatchRecord:
         for part in self.parts:
             if shards.isdisjoint(part.shards):
                 kept.append(part)
-            elif rows := [row for row in part.rows() if row[1] not in shards]:
+                continue
+            rows = part.rows_outside(shards)
+            if rows:
                 kept.append(SessionPart.of_rows(rows))
         self.parts = kept
         self.popped_bytes = sum(_popped_bytes(part.results or ()) for part in kept)
@@ -311,7 +319,8 @@ class Sessions:
         known = self.refused_attempts.get((client, batch))
         if known is None and len(self.refused_attempts) >= MAX_REFUSED_ATTEMPTS:
             return wire.MAYBE
-        self.refused_attempts[client, batch] = attempt, max(deadline_ms, known[1] if known else 0)
+        _, known_deadline_ms = known or (0, 0)
+        self.refused_attempts[client, batch] = attempt, max(deadline_ms, known_deadline_ms)
         return wire.BUSY
 
     def find(self, client: int) -> Session | None:
@@ -356,8 +365,12 @@ class Sessions:
     def noop_results_of(self, client: int, batch: int, shard: int) -> list[NoOpResult]:
         """Return the stored results of a batch's operations on `shard` that changed nothing."""
         session = self._table.get(client)
-        record = None if session is None else session.records.get(batch)
-        return [] if record is None else [noop for noop in record.noop_results.values() if noop.shard == shard]
+        if session is None:
+            return []
+        record = session.records.get(batch)
+        if record is None:
+            return []
+        return [noop for noop in record.noop_results.values() if noop.shard == shard]
 
     def _count_results(self, client: int, batch: int, size_bytes: int) -> None:
         """Account for new results, and drop older ones if the total exceeds the limit."""
@@ -368,12 +381,15 @@ class Sessions:
 
     def _make_room(self) -> None:
         """Measure all results again. If they exceed the limit, drop the oldest until half of the limit is used."""
-        kept = [
-            (name, record)
-            for name in dict.fromkeys(self._with_results)
-            if (session := self._table.get(name[0])) is not None
-            and (record := session.records.get(name[1])) is not None
-        ]
+        kept = []
+        for name in dict.fromkeys(self._with_results):
+            client, batch = name
+            session = self._table.get(client)
+            if session is None:
+                continue
+            record = session.records.get(batch)
+            if record is not None:
+                kept.append((name, record))
         sizes = [record.results_bytes() for _, record in kept]
         self._results_bytes = sum(sizes)
         self._with_results = deque(name for name, _ in kept)
@@ -451,6 +467,8 @@ def admission_status(session: Session, batch: int) -> int:
     """Return OK if an operation of `batch` without a stored result may be executed, or else the refusal status."""
     if batch < session.watermark:
         return wire.EXPIRED
-    if batch not in session.records and (len(session.records) >= RECORDS_LIMIT or session.count >= OPERATIONS_LIMIT):
+    if batch in session.records:
+        return wire.OK  # the limits apply only to new batches
+    if len(session.records) >= RECORDS_LIMIT or session.count >= OPERATIONS_LIMIT:
         return wire.BUSY
     return wire.OK

@@ -78,7 +78,8 @@ class StaleCopies:
     def add(self, copy: StaleCopy) -> None:
         """Keep a copy. The caller must log a header before it clears the shard."""
         self.copies[copy.report.shard] = copy
-        self.has_open_ends |= copy.last is None
+        if copy.last is None:
+            self.has_open_ends = True
 
     def on_appended(self, segment: int) -> None:
         """Record the segment that has received the header which lists the newest copies."""

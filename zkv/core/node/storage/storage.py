@@ -104,7 +104,8 @@ class Storage:
         settings = self._context.settings
         own_bytes = self.own_limit_bytes
         self.limit_bytes = settings.memory_limit_bytes if own_bytes is None else own_bytes
-        self.overflow.set_limit(self.limit_bytes if settings.overflow == "disk" and self._wal.exists else 0)
+        may_spill = settings.overflow == "disk" and self._wal.exists
+        self.overflow.set_limit(self.limit_bytes if may_spill else 0)
 
     @property
     def used_bytes(self) -> int:
@@ -115,14 +116,16 @@ class Storage:
     def fit_lists(self) -> None:
         """Keep the optional lists of the `ledger` within the memory that the data leaves free."""
         free_bytes = LISTS_THRESHOLD * self.limit_bytes - self.used_bytes + self.overflow.spillable_bytes
-        self.store.ledger.fit_into(max(free_bytes, SMALL_LISTS * self.limit_bytes) if self.limit_bytes else inf)
+        room_bytes = max(free_bytes, SMALL_LISTS * self.limit_bytes) if self.limit_bytes else inf
+        self.store.ledger.fit_into(room_bytes)
 
     @property
     def is_under_pressure(self) -> bool:
         """Whether memory or disk space is so short that tombstones are dropped as soon as they are committed."""
-        return (
-            self._wal.disk.is_short or 0 < PRESSURE_THRESHOLD * self.limit_bytes < self.used_bytes + self.wanted_bytes
-        )
+        if self._wal.disk.is_short:
+            return True
+        threshold_bytes = PRESSURE_THRESHOLD * self.limit_bytes  # 0 without a limit
+        return 0 < threshold_bytes < self.used_bytes + self.wanted_bytes
 
     def may_be_written_after(self, shard: int, key: str | bytes, position: int) -> bool:
         """Return False only if a key has certainly not been written since its shard had this position (SAFETY 10)."""
@@ -130,7 +133,9 @@ class Storage:
         if position == store.positions[shard]:
             return False
         entry = store.entry(shard, key)
-        forgotten = max(store.dropped.newest(shard, key), self.history.start(shard)) if is_tombstone(entry) else 0
+        forgotten = 0
+        if is_tombstone(entry):  # the key may have had a tombstone that this node has dropped or has never seen
+            forgotten = max(store.dropped.newest(shard, key), self.history.start(shard))
         return max(version_of(entry), forgotten) > position
 
     def apply(self, part: WritesPart) -> None:
@@ -155,7 +160,8 @@ class Storage:
             if part.client == SYSTEM:
                 self._track_removals(part.shards, part.versions, part.keys)
                 if part.batch == wire.EVICT_EVENT and part.watermark != wire.FOR_QUOTA:
-                    self.has_seen_eviction |= not self._is_primary_of(part.shards[0])
+                    if not self._is_primary_of(part.shards[0]):
+                        self.has_seen_eviction = True
                     self._timer.request()
             else:
                 self._track_deletes(part.shards, part.versions, part.keys, part.values)
@@ -171,8 +177,10 @@ class Storage:
                 part.results,
             )
         self.history.add(part, size)
-        if store.bytes > self.tick_above_bytes or (self.kept and 0 < self.limit_bytes < store.bytes):
-            self._timer.request()
+        if store.bytes > self.tick_above_bytes:
+            self._timer.request()  # the tick may evict
+        elif self.kept and 0 < self.limit_bytes < store.bytes:
+            self._timer.request()  # the tick may give up kept entries
 
     def _erase_ranges(self, writes: WritesPart | Entries) -> bool:
         """Remove the members of the ranges that some writes delete. Return whether they delete any (SAFETY 51)."""
@@ -207,7 +215,8 @@ class Storage:
             kept = part.pick(rows)
             self.restore(Entries(kept.shards, kept.versions, kept.keys, kept.values, kept.expiries))
         self.chains.record(short, skipped)
-        self.overflow.lacks_locations |= self.overflow.was_on
+        if self.overflow.was_on:
+            self.overflow.lacks_locations = True
         self.store.positions.update(zip(part.shards, part.versions, strict=True))
 
     def restore(self, record: Entries) -> None:
@@ -228,7 +237,11 @@ class Storage:
         deletes: list[tuple[int, int, Any]] = []
         internal: list[tuple[int, int, Any]] = []
         for row in compress(zip(shards, versions, keys, strict=True), map(is_, values, repeat(None))):
-            (internal if type(row[2]) is bytes and row[2].startswith(INTERNAL_PREFIXES) else deletes).append(row)
+            _, _, key = row
+            if type(key) is bytes and key.startswith(INTERNAL_PREFIXES):
+                internal.append(row)
+            else:
+                deletes.append(row)
         if internal:  # no condition can refer to their tombstones
             self._track_removals(*zip(*internal, strict=True))
         if deletes:
@@ -317,7 +330,8 @@ class Storage:
 
     def keep_entries(self, shards: AbstractSet[int]) -> None:
         """Do what `clear_shards` does, but leave the entries in the tables for a backfill to correct (SAFETY 20)."""
-        self._wal.add(ShardsKept(ordered := sorted(shards)))
+        ordered = sorted(shards)
+        self._wal.add(ShardsKept(ordered))
         for shard in ordered:
             self._end_keeping(shard)
             self.kept[shard] = KeptEntries(self.store, shard)
@@ -408,7 +422,8 @@ class Storage:
                         client, batch, watermark, *columns[:3], self._context.now_ms, columns.results
                     )
                     record = session.record(batch)
-                    record.results_dropped |= results is False
+                    if results is False:  # see `BatchRecord.export`
+                        record.results_dropped = True
                     record.noop_results.update((result.index, result) for result in told if result.shard in ours)
 
     def incarnation_floor(self, shard: int) -> int:
@@ -428,7 +443,10 @@ class Storage:
                     part.client, part.batch, 0, part.indices, part.shards, part.versions, now_ms, part.results
                 )
         for row in rows:
-            if row.no_op_results and (session := self.sessions.find(row.client)) is not None:
+            if not row.no_op_results:
+                continue
+            session = self.sessions.find(row.client)
+            if session is not None:
                 session.record(row.batch).noop_results.update((told.index, told) for told in row.no_op_results)
 
     def orphan_tails(self, shards: Iterable[int]) -> None:

@@ -69,6 +69,11 @@ def is_record(key: Any) -> bool:
     return type(key) is bytes and key.startswith(INTERNAL_PREFIX)
 
 
+def _entry_of_row(row: Row) -> StoredEntry:
+    """Return the stored form of a row of a tail, which keeps its version and its expiry (SAFETY 16, 28)."""
+    return pack_entry(row.version, row.value, row.expires_ms)
+
+
 class Store(StoreContents):
     """The contents of a node, with the methods that change them."""
 
@@ -87,16 +92,20 @@ class Store(StoreContents):
             version = versions[0]
             value = values[0]
             expires_ms = expiries[0] if expiries else 0
-            return self._apply_one(
-                shards[0], keys[0], version, value, expires_ms, pack_entry(version, value, expires_ms)
-            )
-        if is_member(keys[0]) and not (self.spilled_bytes or (expiries and any(expiries[:-1]))):
+            entry = pack_entry(version, value, expires_ms)
+            return self._apply_one(shards[0], keys[0], version, value, expires_ms, entry)
+        # `_apply_call` accounts neither for spilled values nor for the expiries of members.
+        may_be_call = is_member(keys[0]) and not self.spilled_bytes
+        if may_be_call and not (expiries and any(expiries[:-1])):
             return self._apply_call(shards, keys, versions, values, expiries)
-        if len(keys) <= FEW_ROWS or (is_record(keys[-1]) and (is_record(keys[0]) or shards[0] != shards[-1])):
+        is_faster_by_row = len(keys) <= FEW_ROWS
+        if not is_faster_by_row and is_record(keys[-1]):
+            # These look like the joined steps of a transaction, each of which ends with its record or intent.
+            is_faster_by_row = is_record(keys[0]) or shards[0] != shards[-1]
+        if is_faster_by_row:
             until = expiries or [0] * len(keys)
-            return sum(
-                map(self._apply_one, shards, keys, versions, values, until, map(pack_entry, versions, values, until))
-            )
+            entries = map(pack_entry, versions, values, until)
+            return sum(map(self._apply_one, shards, keys, versions, values, until, entries))
         self.positions.update(zip(shards, versions, strict=True))
         return self.replace(shards, keys, versions, values, expiries)
 
@@ -124,8 +133,8 @@ class Store(StoreContents):
             table[key] = entry
             key_bytes = _KEY_OVERHEAD_BYTES + len(key)
             entry_bytes = size_of_stored(entry)
-            count = count + 1
-            size = size + entry_bytes
+            count += 1
+            size += entry_bytes
             if value is None:
                 dead_bytes += key_bytes + entry_bytes
             else:
@@ -138,19 +147,23 @@ class Store(StoreContents):
                 dead_bytes -= key_bytes + size_of_stored(known)
             if type(entry) is tuple or type(known) is tuple:
                 surplus += surplus_of(entry) - surplus_of(known or ABSENT)
-            if existed == (value is None):
-                changes.append((key, not existed))
+            exists = value is not None
+            if exists != existed:
+                changes.append((key, exists))
         self.positions[shard] = versions[count - 1]
         if surplus:
             self.collections.record_surplus(shard, anchor, surplus)
         self.bytes += live_bytes + dead_bytes + self.collections.update_members(shard, anchor, live_bytes, changes)
         add_to(self.tombstone_bytes, shard, dead_bytes)
         if count == len(keys) - 1:  # usually the header
-            return size + self._apply_one(shards[-1], key, versions[-1], value, expiries[-1] if expiries else 0, entry)
+            # The loop has stopped at the last row, so `key`, `value` and `entry` are those of that row.
+            expires_ms = expiries[-1] if expiries else 0
+            return size + self._apply_one(shards[-1], key, versions[-1], value, expires_ms, entry)
         if count < len(keys):
             self.positions.update(zip(shards, versions, strict=True))
-            rest = shards[count:], keys[count:], versions[count:], values[count:], expiries and expiries[count:]
-            size += self.replace(*rest)
+            if expiries:
+                expiries = expiries[count:]
+            size += self.replace(shards[count:], keys[count:], versions[count:], values[count:], expiries)
         return size
 
     def replace(
@@ -162,7 +175,8 @@ class Store(StoreContents):
         expiries: Sequence[int] | None,
     ) -> int:
         """Store columns of entries like `apply`, but without changing the positions."""
-        if len(keys) > FEW_ROWS and not expiries and is_all_none(values) and self._try_delete(shards, keys, versions):
+        are_many_deletes = len(keys) > FEW_ROWS and not expiries and is_all_none(values)
+        if are_many_deletes and self._try_delete(shards, keys, versions):
             return len(keys) * size_of_stored(ABSENT)
         tables = self.tables
         fresh: list[Any] = []
@@ -245,7 +259,7 @@ class Store(StoreContents):
         end = 0
         for _, members in by_generation(keys):
             first = end
-            end = end + len(list(members))
+            end += len(list(members))
             self._erase(shards[first], sorted(keys[first:end]))
         return True
 
@@ -275,7 +289,7 @@ class Store(StoreContents):
     def _count_tombstones(self, shards: Sequence[int], keys: Sequence[Any], sign: int) -> int:
         """Add the tombstones of keys to `tombstone_bytes` (`sign` 1) or subtract them (-1). Return their size."""
         totals = self.tombstone_bytes
-        (shared_bytes, sizes) = sizes_of_keys(keys)
+        shared_bytes, sizes = sizes_of_keys(keys)
         shared_bytes += _TOMBSTONE_BYTES
         all_bytes = shared_bytes * len(keys) + sum(sizes)
         runs = runs_of(shards)
@@ -297,7 +311,8 @@ class Store(StoreContents):
         if not self.ledger.are_unlisted(fresh):
             self.ledger.add_all(shards, keys)
         if len(fresh) < len(keys):
-            shards = list(map(dict(zip(keys, shards, strict=True)).__getitem__, fresh))
+            shard_of = dict(zip(keys, shards, strict=True))
+            shards = list(map(shard_of.__getitem__, fresh))
         self.key_counts.add_all(shards, fresh, 1)
         if may_have_old_job(fresh):
             for shard in compress(shards, map(is_old_job, fresh)):
@@ -319,23 +334,28 @@ class Store(StoreContents):
             return {(shard, key): tables[shard].get(key) for shard, key in zip(shards, keys, strict=True)}
         if not self.tombstone_bytes:
             return {}
-        return {
-            (shard, key): known
-            for shard, key in zip(shards, keys, strict=True)
-            if (known := tables[shard].get(key)) is not None and is_tombstone(known)
-        }
+        tombstones: dict[tuple[int, Any], StoredEntry | None] = {}
+        for shard, key in zip(shards, keys, strict=True):
+            known = tables[shard].get(key)
+            if known is not None and is_tombstone(known):
+                tombstones[shard, key] = known
+        return tombstones
 
     def _apply_one(self, shard: int, key: Any, version: int, value: Any, expires_ms: int, entry: StoredEntry) -> int:
+        """Apply one write, whose stored form is `entry`, and return the size of that entry."""
         table = self.tables[shard]
         known = table.get(key)
         table[key] = entry
         self.positions[shard] = version
-        if type(key) is bytes and key.startswith(INTERNAL_PREFIX) and not expires_ms and type(entry) is bytes:
+        is_record_key = type(key) is bytes and key.startswith(INTERNAL_PREFIX)  # `is_record`, without the call
+        if is_record_key and not expires_ms and type(entry) is bytes:
             return self._record_internal(shard, key, version, value, entry, known)
         if self.collections.anchors:
             self.collections.record_writes((shard,), (key,))
         was_tombstone = shard in self.tombstone_bytes and known is not None and is_tombstone(known)
-        if value is None or was_tombstone or (type(key) is bytes and key.startswith(PREFIX)):
+        involves_tombstone = value is None or was_tombstone
+        # Of the other writes, only those to tuple keys, members and internal keys change an index or a lock.
+        if involves_tombstone or (type(key) is bytes and key.startswith(PREFIX)):
             self._derive(shard, key, known)
         size = size_of_stored(entry)
         if size > self.large_values.floor:
@@ -362,14 +382,20 @@ class Store(StoreContents):
         """Conclude `_apply_one` for a small record or intent, which is in no namespace and in no index."""
         size = size_of_stored(entry)
         key_bytes = _KEY_OVERHEAD_BYTES + len(key)
-        self.bytes += size + key_bytes if known is None else size - size_of_stored(known)
-        if self.spilled_bytes and known is not None:
-            self.spilled_bytes -= spilled_length(known)
-        if self.expiry.count and known is not None:
-            self._forget_expiry(shard, key, expires_ms_of(known))
-        tombstones = (value is None) - (known is not None and is_tombstone(known))
-        if tombstones:
-            add_to(self.tombstone_bytes, shard, tombstones * (_TOMBSTONE_BYTES + BYTES_HEAD + len(key)))
+        was_tombstone = False
+        if known is None:
+            self.bytes += size + key_bytes
+        else:
+            self.bytes += size - size_of_stored(known)
+            if self.spilled_bytes:
+                self.spilled_bytes -= spilled_length(known)
+            if self.expiry.count:
+                self._forget_expiry(shard, key, expires_ms_of(known))
+            was_tombstone = is_tombstone(known)
+        if value is None and not was_tombstone:
+            add_to(self.tombstone_bytes, shard, _TOMBSTONE_BYTES + BYTES_HEAD + len(key))
+        elif value is not None and was_tombstone:
+            add_to(self.tombstone_bytes, shard, -(_TOMBSTONE_BYTES + BYTES_HEAD + len(key)))
         self.locks.update(shard, key, version, value)
         return size
 
@@ -378,16 +404,21 @@ class Store(StoreContents):
         entry = self.tables[shard][key]
         exists = not is_tombstone(entry)
         was_tombstone = former is not None and is_tombstone(former)
-        if exists == was_tombstone:
-            size = _TOMBSTONE_BYTES + size_of(key)
-            add_to(self.tombstone_bytes, shard, -size if exists else size)
-            self.key_counts.add(shard, key, 1 if exists else -1)
+        existed = former is not None and not was_tombstone
+        if exists and was_tombstone:  # a tombstone is replaced
+            add_to(self.tombstone_bytes, shard, -(_TOMBSTONE_BYTES + size_of(key)))
+            self.key_counts.add(shard, key, 1)
+        elif not exists and not was_tombstone:  # a tombstone is created
+            add_to(self.tombstone_bytes, shard, _TOMBSTONE_BYTES + size_of(key))
+            self.key_counts.add(shard, key, -1)
         if is_tuple(key):
-            if exists != (former is not None and not was_tombstone):
+            if exists != existed:
                 self.bytes += KEY_BYTES * self.index.update(shard, key, exists=exists)
             if is_script(key):
-                former_bytes = 0 if former is None or was_tombstone else self.size_of_entry(key, former)
-                add_to(self.script_bytes, shard, (self.size_of_entry(key, entry) if exists else 0) - former_bytes)
+                grown_bytes = self.size_of_entry(key, entry) if exists else 0
+                if former is not None and not was_tombstone:
+                    grown_bytes -= self.size_of_entry(key, former)
+                add_to(self.script_bytes, shard, grown_bytes)
         elif is_member(key):
             grown_bytes = self.size_of_entry(key, entry) if exists else 0
             if former is not None and not was_tombstone:
@@ -397,10 +428,11 @@ class Store(StoreContents):
             surplus = surplus_of(entry) - surplus_of(former or ABSENT)
             if surplus:
                 self.collections.record_surplus(shard, anchor_of(key), surplus)
-            changes = [] if exists == (former is not None and not was_tombstone) else [(key, exists)]
+            changes = [] if exists == existed else [(key, exists)]
             self.bytes += self.collections.update_members(shard, anchor_of(key), grown_bytes, changes)
         elif is_internal(key):
-            self.locks.update(shard, key, *unpack_entry(entry)[:2])
+            version, value, _ = unpack_entry(entry)
+            self.locks.update(shard, key, version, value)
 
     def _forget_expiry(self, shard: int, key: str | bytes, expires_ms: int) -> None:
         if expires_ms:
@@ -431,8 +463,12 @@ class Store(StoreContents):
         if self.spilled_bytes:
             self.spilled_bytes += sign * spilled_length(entry)
         expires_ms = expires_ms_of(entry)
-        if expires_ms:
-            (self.expiry.add if sign > 0 else self.expiry.remove)(shard, key, expires_ms)
+        if not expires_ms:
+            return
+        if sign > 0:
+            self.expiry.add(shard, key, expires_ms)
+        else:
+            self.expiry.remove(shard, key, expires_ms)
 
     def exchange(self, shard: int, key: str | bytes, entry: StoredEntry) -> None:
         """Replace an entry with another form of itself, when its value is spilled or read back."""
@@ -454,7 +490,7 @@ class Store(StoreContents):
         fresh = []
         for row in rows:
             if row.version > self.positions[shard]:
-                self._set(shard, row.key, pack_entry(row.version, row.value, row.expires_ms))
+                self._set(shard, row.key, _entry_of_row(row))
                 self.positions[shard] = row.version
                 fresh.append(row)
         return fresh
@@ -467,7 +503,8 @@ class Store(StoreContents):
         """Remove tombstones, except those whose keys have been written since."""
         tables, entries = self._look_up(shards, keys)
         rows = zip(tables, keys, map(eq, entries, pack_tombstones(versions)), strict=True)
-        removed = [is_same and table.pop(key, None) for table, key, is_same in rows]  # a row may occur twice
+        # A row may occur twice. Its second `pop` returns None, so that it is counted once.
+        removed = [table.pop(key, None) if is_same else False for table, key, is_same in rows]
         shards, versions, keys = rows_where(removed, shards, versions, keys)
         self.bytes -= self._count_tombstones(shards, keys, -1)
         are_external = [type(key) is str or not key.startswith(INTERNAL_PREFIXES) for key in keys]
@@ -495,11 +532,14 @@ class Store(StoreContents):
         taken = list(compress(rows, inserted))
         for index in compress(rows, map(not_, inserted)):
             key = keys[index]
-            version = versions[index]
-            if version_of(table.get(key, ABSENT)) < version:
+            if self._is_newer(versions[index], table.get(key, ABSENT)):
                 self._set(shard, key, entries[index])
                 taken.append(index)
         return sorted(taken)
+
+    def _is_newer(self, version: int, known: StoredEntry) -> bool:
+        """Return whether a row of a chunk may replace `known`, which may have come through the subscription."""
+        return version_of(known) < version
 
     def insert_new(
         self,
@@ -594,7 +634,8 @@ class Store(StoreContents):
 
     def _free_cleared(self, shard: int, on_freed: OnFreed | None) -> Chore:
         """Free the oldest cleared table, which was that of `shard`."""
-        table = self.cleared[0] = base_of(self.cleared[0])  # its other chores have finished
+        table = base_of(self.cleared[0])  # its other chores have finished
+        self.cleared[0] = table
         while table:
             keys, entries = zip(*pop_portion(table, table.popitem), strict=True)
             size = ENTRY_BYTES * len(keys) + size_of_all(keys) + size_of_all_stored(entries)

@@ -57,11 +57,14 @@ def join_runs(part: SuffixesPart) -> SuffixesPart:
 
 def stored_bases(store: Store, part: SuffixesPart) -> dict[Name, StoredEntry]:
     """Return those bases of `part` that are in the store. Their values may be spilled."""
-    return {
-        (shard, key): entry
-        for shard, key, base in zip(part.shards, part.keys, part.bases, strict=True)
-        if base and version_of(entry := store.entry(shard, key)) == base
-    }
+    found = {}
+    for shard, key, base in zip(part.shards, part.keys, part.bases, strict=True):
+        if not base:
+            continue  # the row has a whole value
+        entry = store.entry(shard, key)
+        if version_of(entry) == base:
+            found[shard, key] = entry
+    return found
 
 
 def expand(part: SuffixesPart, known: dict[Name, StoredEntry]) -> tuple[WritesPart, list[int]]:
@@ -104,7 +107,8 @@ class Chains:
         """Record that the WAL holds `part`. `lacking` lists the rows for which replay found no base."""
         for row, base in enumerate(part.bases):
             if base:
-                (self._broken if row in lacking else self._tips)[part.shards[row], part.keys[row]] = part.versions[row]
+                versions = self._broken if row in lacking else self._tips
+                versions[part.shards[row], part.keys[row]] = part.versions[row]
 
     def take(self, shard: int, key: str | bytes) -> tuple[int, Any, int] | None:
         """Return the entry of a key if it is a chain, and forget the chain. The caller must log the entry whole."""
@@ -119,7 +123,9 @@ class Chains:
 
     def forget_keys(self, shard: int, keys: Iterable[str | bytes]) -> None:
         """Forget the broken chains of keys that were removed."""
-        for key in keys if self._broken else ():
+        if not self._broken:
+            return
+        for key in keys:
             self._broken.pop((shard, key), None)
 
     def forget_if_replaced(self, shard: int, key: str | bytes) -> None:

@@ -97,7 +97,10 @@ class LayeredTable(MutableMapping[Key, StoredEntry]):
     def _write(self, key: Key, former: StoredEntry | None, entry: StoredEntry | None) -> None:
         for log in self.undo_logs:
             log.setdefault(key, former)
-        self._count += (entry is not None) - (former is not None)
+        if former is None and entry is not None:
+            self._count += 1
+        elif former is not None and entry is None:
+            self._count -= 1
         if self._is_frozen:
             self._changes[key] = entry
         else:
@@ -127,7 +130,8 @@ class LayeredTable(MutableMapping[Key, StoredEntry]):
 
     def thaw(self) -> Chore:
         """Let writes reach the base again, and apply those that were kept out of it."""
-        self._is_frozen, self._hand = False, iter(())
+        self._is_frozen = False
+        self._hand = iter(())
         while rows := pop_portion(self._changes, self._changes.popitem):
             for key, entry in rows:
                 self._write_base(key, entry)

@@ -36,20 +36,10 @@ def parts_of(shard: int, rows: Sequence[Row]) -> list[WritesPart]:
     parts = []
     for (client, batch), run in groupby(rows, attrgetter("client", "batch")):
         versions, keys, values, _, _, places, results, expiries, _ = zip(*run, strict=True)
-        parts.append(
-            WritesPart(
-                client,
-                batch,
-                0,
-                places,
-                (shard,) * len(versions),
-                versions,
-                keys,
-                values,
-                None if all(result is None for result in results) else results,
-                expiries if any(expiries) else None,
-            )
-        )
+        shards = (shard,) * len(versions)
+        any_results = None if all(result is None for result in results) else results
+        any_expiries = expiries if any(expiries) else None
+        parts.append(WritesPart(client, batch, 0, places, shards, versions, keys, values, any_results, any_expiries))
     return parts
 
 
@@ -125,8 +115,12 @@ class Tails:
     def forget(self, shards: Container[int]) -> None:
         """Drop all rows of `shards`, whose copies are being cleared (SAFETY 20)."""
         for source, kept in list(self._sources.items()):
-            batches = [(mark, [left for part in parts if (left := _without(part, shards))]) for mark, parts in kept]
-            remaining = deque(batch for batch in batches if batch[1])
+            remaining: deque[tuple[int, list[WritesPart]]] = deque()
+            for mark, parts in kept:
+                shortened = [_without(part, shards) for part in parts]
+                left = [part for part in shortened if part is not None]
+                if left:
+                    remaining.append((mark, left))
             if remaining:
                 self._sources[source] = remaining
             else:

@@ -71,7 +71,9 @@ class TimingWheel:
         level = 0
         while level < LEVELS - 1 and left_ms >> BITS[level + 1]:
             level += 1
-        self._put(level if left_ms > 0 else 0, key, shard, expires_ms)
+        if left_ms <= 0:
+            level = 0  # it has expired already
+        self._put(level, key, shard, expires_ms)
         self.count += 1
 
     def add_all(self, shard: int, keys: Sequence[Key], expiries: Sequence[int]) -> None:
@@ -120,9 +122,9 @@ class TimingWheel:
         """Do what `remove` does for columns. Neighbours often expire together, and then share the search for slots."""
         self.count -= len(keys)
         parked = self._parked
-        (returning_shard, returning) = self._returning
-        (low, middle, high) = self._slots
-        (low_bits, middle_bits, high_bits) = BITS
+        returning_shard, returning = self._returning
+        low, middle, high = self._slots
+        low_bits, middle_bits, high_bits = BITS
         slots: list[LargeDict[int]] = []
         number = -1
         for shard, key, expires_ms in zip(shards, keys, expiries, strict=True):
@@ -174,9 +176,12 @@ class TimingWheel:
             found += [(shard, key) for key, shard in pop_items(slot, limit - len(found))]
             if not slot:
                 del slots[heappop(heap)]
-        if exactly and heap and heap[0] == over and len(slots[over]) <= SEARCHED_AT_ONCE:
+        if not exactly:
+            return found
+        is_current_next = bool(heap) and heap[0] == over  # `over` is the number of the current slot
+        if is_current_next and len(slots[over]) <= SEARCHED_AT_ONCE:
             slot = slots[over]
-            due = [row for row in slots[over].items() if self._expiry_of(row[1], row[0]) <= now_ms]
+            due = [(key, shard) for key, shard in slot.items() if self._expiry_of(shard, key) <= now_ms]
             for key, shard in due[: limit - len(found)]:
                 del slot[key]
                 found.append((shard, key))
@@ -201,10 +206,12 @@ class TimingWheel:
         """Return whether any slot has elapsed or should already have moved down, or entries are being unparked."""
         if self._is_unparking:
             return True
-        low, *high = zip(self._heaps, BITS, strict=True)
-        return bool(low[0] and low[0][0] + 1 << low[1] <= now_ms + 1) or any(
-            heap and heap[0] << bits <= now_ms for heap, bits in high
-        )
+        (low_heap, low_bits), *high = zip(self._heaps, BITS, strict=True)
+        if low_heap:
+            last_ms = ((low_heap[0] + 1) << low_bits) - 1  # the last millisecond of the first slot
+            if last_ms <= now_ms:
+                return True
+        return any(heap and heap[0] << bits <= now_ms for heap, bits in high)
 
     def _move_down(self, level: int, passed_ms: int) -> None:
         """Move entries of `level` that expire soon one level down. `passed_ms` is the time since the last call."""
@@ -214,7 +221,10 @@ class TimingWheel:
         expiry_of = self._expiry_of
         put = self._put
         moved = 0
-        while heap and (begins_in_ms := (heap[0] << bits) - self._now_ms) < 1 << bits:
+        while heap:
+            begins_in_ms = (heap[0] << bits) - self._now_ms
+            if begins_in_ms >= 1 << bits:
+                return  # the first slot is not the next one yet
             slot = slots[heap[0]]
             limit = MOVED_AT_ONCE
             if begins_in_ms > 0:
@@ -282,7 +292,10 @@ class TimingWheel:
         """Return the earliest time at which a slot elapses or entries must move down, or inf if there is none."""
         if self._is_unparking:
             return 0
-        low, *high = zip(self._heaps, BITS, strict=True)
-        times: list[int] = [(low[0][0] + 1 << low[1]) - 1] if low[0] else []
+        (low_heap, low_bits), *high = zip(self._heaps, BITS, strict=True)
+        times: list[int] = []
+        if low_heap:
+            last_ms = ((low_heap[0] + 1) << low_bits) - 1  # the last millisecond of the first slot
+            times = [last_ms]
         times += [(heap[0] - 1 << bits) + 1 for heap, bits in high if heap]
         return min(times, default=float("inf"))

@@ -31,8 +31,9 @@ class UnloggedKeys:
     def add(self, dropped: Iterable[WalRecord]) -> None:
         """List the keys of records that could not be appended."""
         for record in dropped:
-            for shard in record.shards if isinstance(record, ShardsCleared) else ():
-                self._keys.pop(shard, None)
+            if isinstance(record, ShardsCleared):
+                for shard in record.shards:
+                    self._keys.pop(shard, None)
             for shard, key, _, value in written_rows(record):
                 if value is None or not self._store.version(shard, key):  # a range may have deleted it since
                     self._keys[shard].pop(key, None)
@@ -41,7 +42,9 @@ class UnloggedKeys:
 
     def forget(self, shard: int, keys: Iterable[Any]) -> None:
         """Forget keys that were deleted by a record which does not name them."""
-        for key in keys if shard in self._keys else ():
+        if shard not in self._keys:
+            return
+        for key in keys:
             self._keys[shard].pop(key, None)
 
     def take(self, shard: int, key: Any) -> LoggedRow | None:

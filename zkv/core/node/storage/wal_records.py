@@ -201,7 +201,8 @@ def merge(packed: Iterable[PackedRecord], *, with_outcomes: bool = False) -> lis
         reached: Iterable[tuple[int, int]] = ()
         writes = [record for record in run if record[0] == _NUMBER_OF[WritesPart]]
         if writes:
-            records.append(entries := _entries_of(writes))
+            entries = _entries_of(writes)
+            records.append(entries)
             reached = zip(entries.shards, entries.versions, strict=True)
         if with_outcomes:
             records.append(Outcomes(dict(reached), _retryable(run)))

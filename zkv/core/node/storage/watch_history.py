@@ -219,7 +219,8 @@ class History:
         """Add a part that has been applied to the store. Long inline headers are kept bare, as watches get them."""
         segment = self._segments[-1]
         rows_bytes = ROW_BYTES * len(part.shards)
-        if value_bytes > rows_bytes and ExtType in map(type, part.values) and any(map(inline.is_inline, part.values)):
+        may_have_long_header = value_bytes > rows_bytes and ExtType in map(type, part.values)
+        if may_have_long_header and any(map(inline.is_inline, part.values)):
             part = part._replace(values=inline.all_bare(part.values))
             value_bytes = size_of_all(part.values)
         segment.parts.append(part)
@@ -419,7 +420,8 @@ def _kind_of_removals(part: WritesPart) -> int:
 
 def _event_at(part: WritesPart, row: int) -> Event:
     kind = _kind_of_removals(part) if part.values[row] is None else wire.PUT_EVENT
-    return Event(part.versions[row], kind, part.keys[row], part.values[row], part.expiries[row] if part.expiries else 0)
+    expires_ms = part.expiries[row] if part.expiries else 0
+    return Event(part.versions[row], kind, part.keys[row], part.values[row], expires_ms)
 
 
 def _mixed_events(part: WritesPart, shards: Container[int], expiries: Iterable[int]) -> Iterator[tuple[int, Event]]:
@@ -430,7 +432,5 @@ def _mixed_events(part: WritesPart, shards: Container[int], expiries: Iterable[i
         if result == RENEWED:  # no watch selects this key, but the version may become a token
             yield shard, Event(version, wire.DELETE_EVENT, INTERNAL_PREFIX, None, 0)
         else:
-            yield (
-                shard,
-                new_tuple(Event, (version, removal if value is None else wire.PUT_EVENT, key, value, expires_ms)),
-            )
+            kind = removal if value is None else wire.PUT_EVENT
+            yield shard, new_tuple(Event, (version, kind, key, value, expires_ms))

@@ -132,7 +132,8 @@ class Pin:
     def uncover(self, bits: int) -> None:
         """Forget the events and the watches of some shards."""
         self.uncovered |= bits
-        self.watches = {watch: left for watch, own in self.watches.items() if (left := own & ~bits)}
+        remaining = {watch: own & ~bits for watch, own in self.watches.items()}
+        self.watches = {watch: left for watch, left in remaining.items() if left}
         gone = [shard for shard in self.events if bits >> shard & 1]
         if gone:
             self.event_bytes -= sum(_size_of_event(event) for shard in gone for event in self.events.pop(shard))
