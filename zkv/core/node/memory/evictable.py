@@ -52,16 +52,18 @@ class Evictable:
                 return enough_bytes
             if is_unchanged and self._unseen_bytes is not None:
                 return size
-        self._question, self._searched_ms, self._store_bytes = question, state.now_ms, store.bytes
-        self._search(enough_bytes, kept, policy, store.quota_size_of if is_for_quota else store.size_of_key)
+        self._question = question
+        self._searched_ms = state.now_ms
+        self._store_bytes = store.bytes
+        size_of = store.quota_size_of if is_for_quota else store.size_of_key
+        self._search(enough_bytes, kept, policy, size_of)
         if self._unseen_bytes and not is_for_quota and self._namespace is not None:
             self._unseen_bytes = inf  # its account does not bound its memory
         return min(enough_bytes, self._size_without(kept))
 
     def _size_without(self, kept: Set[Key]) -> float:
-        return (
-            self._found_bytes + (self._unseen_bytes or 0) - sum(map(self.sizes.__getitem__, self.sizes.keys() & kept))
-        )
+        kept_bytes = sum(map(self.sizes.__getitem__, self.sizes.keys() & kept))
+        return self._found_bytes + (self._unseen_bytes or 0) - kept_bytes
 
     def _search(self, enough_bytes: float, kept: Set[Key], policy: str, size_of: Callable[[int, Key], int]) -> None:
         store = self._state.storage.store
@@ -75,9 +77,13 @@ class Evictable:
             if shard not in self._shards or not self._is_evictable(shard, key):
                 passed.append((shard, key))
             elif key not in self.sizes:
-                size = self.sizes[key] = size_of(shard, key)
+                size = size_of(shard, key)
+                self.sizes[key] = size
                 self._found_bytes += size
-                if key not in kept and (enough_bytes := enough_bytes - size) <= 0:
+                if key in kept:
+                    continue
+                enough_bytes -= size
+                if enough_bytes <= 0:
                     return
         if namespace is not None and not store.ledger.is_counted(namespace):
             self._unseen_bytes = inf

@@ -78,7 +78,10 @@ class Share:
         for shard, entry in enumerate(state.map.shards):
             if state.boot in entry.replicas:
                 keys = store.count_in(shard) - store.collections.members.count_in(shard)
-                (own if entry.primary == state.boot else others).append(keys)
+                if entry.primary == state.boot:
+                    own.append(keys)
+                else:
+                    others.append(keys)
         self._of_shards = len(own) / (len(own) + len(others)) if own else 0.0
         self._of_keys = sum(own) / max(1, sum(own) + sum(others))
         has_large_backup = max(others, default=0) >= MIN_BACKED_UP_KEYS

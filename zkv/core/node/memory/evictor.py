@@ -81,8 +81,10 @@ class Evictor:
         self._held_surplus: list[Key] = []
         self.has_only_pinned = False
         """Whether the last searches for a waiting write have seen all entries, and could evict only locked ones."""
-        self._seen_in_vain, self._searched_ms = 0, 0.0
-        """The entries that these searches have seen at least, and the time of the last."""
+        self._seen_in_vain = 0
+        """The entries that these searches have seen at least."""
+        self._searched_ms = 0.0
+        """The time of the last search."""
 
     @property
     def policy(self) -> str:
@@ -147,7 +149,6 @@ class Evictor:
         If `include_recent` is true, recently accessed keys are evicted when there are no others. A `quota_margin` means
         that the cause is a quota. Further victims are then evicted if they fit into so many bytes.
         """
-        state = self.state
         store = self.state.storage.store
         open_shards = self._open_shards()
         victims: dict[tuple[int, Key], None] = {}
@@ -168,23 +169,36 @@ class Evictor:
             if store.locks.prevents_eviction(shard, key):
                 has_pinned = True
                 continue
-            has_others = has_others or key not in spared
-            if shard not in open_shards or key in spared or (shard, key) in victims:
+            if key in spared:
+                continue
+            has_others = True
+            if shard not in open_shards or (shard, key) in victims:
                 continue
             if victims and excess_bytes <= 0 and size > excess_bytes + margin:
-                break
+                break  # enough is freed, and this key does not fit into the rest of the margin
             victims[shard, key] = None
             excess_bytes -= size
             most = limit if excess_bytes > 0 else min(limit, EVICTED_PER_TICK)
             if excess_bytes + margin <= 0 or len(victims) >= most:
                 break
-        seen = self._seen_in_vain if state.now_ms < self._searched_ms + SAME_WAIT_MS else 0
-        is_in_vain = include_recent and not has_others and (has_pinned or seen > 0)
-        self._seen_in_vain = seen + min(examined // 3, MAX_MISSES) if is_in_vain else 0
-        self.has_only_pinned, self._searched_ms = self._count_entries() < self._seen_in_vain, state.now_ms
+        is_in_vain = include_recent and not has_others
+        self._record_search(examined, is_in_vain=is_in_vain, has_pinned=has_pinned)
         if victims:
             self.sweep.restart()
         return self._remove(list(victims), is_for_quota=quota_margin is not None)
+
+    def _record_search(self, examined: int, *, is_in_vain: bool, has_pinned: bool) -> None:
+        """Update `has_only_pinned`. `is_in_vain` means that a search for a write found only locked or spared keys."""
+        now_ms = self.state.now_ms
+        is_same_wait = now_ms < self._searched_ms + SAME_WAIT_MS
+        seen = self._seen_in_vain if is_same_wait else 0
+        has_met_locks = has_pinned or seen > 0
+        if is_in_vain and has_met_locks:
+            self._seen_in_vain = seen + min(examined // 3, MAX_MISSES)
+        else:
+            self._seen_in_vain = 0
+        self.has_only_pinned = self._count_entries() < self._seen_in_vain
+        self._searched_ms = now_ms
 
     def _remove(self, victims: list[tuple[int, Key]], *, is_for_quota: bool) -> int:
         """Delete the victims that no client may serve, and return their number."""
@@ -207,7 +221,9 @@ class Evictor:
         if is_internal(key):
             return False
         entry = self.state.storage.store.entry(shard, key)
-        if is_tombstone(entry) or (self.policy == "ttl" and not expires_ms_of(entry)):
+        if is_tombstone(entry):
+            return False
+        if self.policy == "ttl" and not expires_ms_of(entry):
             return False
         return self._is_responsible_for(key) and not self.protected.includes(shard, key)
 
@@ -215,7 +231,9 @@ class Evictor:
         policies = self.state.quotas.policies
         if not policies:
             return True
-        return owner_of(key) not in policies if self.namespace is None else owner_of(key) == self.namespace
+        if self.namespace is None:
+            return owner_of(key) not in policies
+        return owner_of(key) == self.namespace
 
     def _open_shards(self) -> set[int]:
         """Return the active shards for which no receiver's stream is full."""
@@ -229,13 +247,17 @@ class Evictor:
     def _soonest_due(self, limit: int) -> Iterator[tuple[int, Key]]:
         """Yield the evictable ones among the `limit` entries that expire soonest, and then those under the hand."""
         store = self.state.storage.store
-        limit = limit if self.namespace is None else min(limit, TTL_SAMPLE)
+        if self.namespace is not None:
+            limit = min(limit, TTL_SAMPLE)
         for shard, key in islice(store.expiry.soonest(), limit):
             if shard in self.primary.active and self._is_evictable(shard, key):
                 yield shard, key
         under_hand = self.sweep.advance(limit)
-        # The front of the wheel often belongs to other namespaces, so the hand's keys are not a rare last resort.
-        yield from under_hand if self.namespace is None else sorted(under_hand, key=lambda row: store.expires_ms(*row))
+        if self.namespace is None:
+            yield from under_hand
+        else:
+            # The front of the wheel often belongs to other namespaces, so the hand's keys are not a rare last resort.
+            yield from sorted(under_hand, key=lambda row: store.expires_ms(*row))
 
     def _least_used(
         self, limit: int, size_of: Callable[[int, Key], int], include_recent: bool
@@ -250,9 +272,12 @@ class Evictor:
                 self._pass_held(key)
             elif self._held_surplus:
                 self._held_surplus.pop()
-            if is_unused and self._bias.chooses(size := size_of(shard, key)):
-                yield shard, key, size
-            elif include_recent:
+            if is_unused:
+                size = size_of(shard, key)
+                if self._bias.chooses(size):
+                    yield shard, key, size
+                    continue
+            if include_recent:
                 passed.append((shard, key))
                 if len(passed) >= MAX_PASSED:
                     break
@@ -271,4 +296,5 @@ class Evictor:
 
     def _rotate_filters(self) -> None:
         """Start a new generation of accessed keys."""
-        self._former, self._recent = self._recent, KeyFilter()
+        self._former = self._recent
+        self._recent = KeyFilter()

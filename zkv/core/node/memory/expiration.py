@@ -68,9 +68,12 @@ class Expiration:
 
     def tick(self) -> None:
         """Reclaim expired entries if a run is due. Called at the start of each step."""
-        if not (self.state.storage.store.expiry.count or self._has_leftovers or self._lags or self.state.stats.lag_us):
+        has_work = self.state.storage.store.expiry.count or self._has_leftovers
+        has_lag_to_report = self._lags or self.state.stats.lag_us
+        if not has_work and not has_lag_to_report:
             return  # no entry has a TTL, and none has expired recently
-        if self.state.now_ms >= (self._resume_ms if self._has_leftovers else self._due_ms):
+        due_ms = self._resume_ms if self._has_leftovers else self._due_ms
+        if self.state.now_ms >= due_ms:
             self._report_lag()
             self.reclaim()
 
@@ -202,7 +205,8 @@ class Expiration:
         state.stats.expired += len(rows)
         quotas = state.quotas.table.quotas
         if quotas:
-            state.quotas.expired.update(name for _, key in rows if (name := owner_of(key) or "") in quotas)
+            owners = [owner_of(key) or "" for _, key in rows]
+            state.quotas.expired.update(name for name in owners if name in quotas)
         self._tombstones.drop(now=True)  # drop earlier tombstones in the same batch
         state.counters["entries expired"] += len(rows)
 
@@ -225,7 +229,10 @@ class Expiration:
         """Return when the next reclaim run is due."""
         state = self.state
         expiry = self.state.storage.store.expiry
-        if not expiry.count or not state.cluster_ms or (next_ms := expiry.next_ms()) == inf:
+        if not expiry.count or not state.cluster_ms:
+            return inf
+        next_ms = expiry.next_ms()
+        if next_ms == inf:
             return inf
         if self._has_leftovers:
             # `tick` runs before the frames of a step, so it does not see the acknowledgement that ends a wait.

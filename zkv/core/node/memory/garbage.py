@@ -61,9 +61,12 @@ class GarbageCollector:
             return inf
         if self._slices.is_due:
             size = self._slices.size(AT_ONCE, only_owed=self._is_ahead_of_backups())
-            deleted = self._run_slice(size) if size else 0
+            deleted = 0
+            if size:
+                deleted = self._run_slice(size)
             self._slices.begin(is_blocked=not deleted)
-            self._debt.pay(deleted, is_behind=bool(deleted or not size) and self._has_garbage())
+            has_tried_in_vain = size != 0 and not deleted
+            self._debt.pay(deleted, is_behind=not has_tried_in_vain and self._has_garbage())
         return self._slices.pace.due_ms if self._has_garbage() else inf
 
     def _run_slice(self, size: int) -> int:
@@ -75,7 +78,11 @@ class GarbageCollector:
         count = 0
         for shard, anchor, members in self._next_slice(limit, ceil(GENERATIONS_AT_ONCE * size / AT_ONCE)):
             count += len(members)
-            keys += [range_key(shard, *sorted((members[0], members[-1])))] if self._uses_ranges else members
+            if self._uses_ranges:
+                low, high = sorted((members[0], members[-1]))
+                keys.append(range_key(shard, low, high))
+            else:
+                keys += members
             shards += [shard] * (len(keys) - len(shards))
             if anchor + STATE in members:
                 streams.setdefault(shard, []).append(anchor)
@@ -107,12 +114,12 @@ class GarbageCollector:
         unused = ((shard, anchor) for shard in filter(self._may_write, own) for anchor in self._unused(shard))
         for shard, anchor in islice(unused, generations):
             members = self._last_members(shard, anchor, limit - count)
-            size = size + sum(map(len, members))
+            size += sum(map(len, members))
             if size > PAGE_BYTES:  # members can be long
                 members = [] if count else leading_page(members)
             if members:
                 yield shard, anchor, members
-            count = count + len(members)
+            count += len(members)
             if count >= limit or size > PAGE_BYTES:
                 break
 

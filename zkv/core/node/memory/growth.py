@@ -41,11 +41,19 @@ def size_in_memory(key: Key, value: Any, expires_ms: int, *, with_surplus: bool 
     if value is SPILLED:
         size = SPILLED_ENTRY_BYTES
     else:
-        entry = pack_entry(0, _LARGEST_NUMBER if type(value) is int else value, expires_ms)
-        size = size_of_stored(entry) - (0 if with_surplus else surplus_of(entry))
-    if type(key) is bytes and (is_tuple(key) or is_member(key)):
-        size += KEY_BYTES + (ANCHOR_BYTES if is_member(key) and is_anchor(key) else 0)
-    return ENTRY_BYTES + size_of(key) + size + (EXPIRY_BYTES if expires_ms else 0)
+        if type(value) is int:
+            value = _LARGEST_NUMBER
+        entry = pack_entry(0, value, expires_ms)
+        size = size_of_stored(entry)
+        if not with_surplus:
+            size -= surplus_of(entry)
+    if type(key) is bytes and (is_tuple(key) or is_member(key)):  # these keys are also in an ordered index
+        size += KEY_BYTES
+        if is_member(key) and is_anchor(key):
+            size += ANCHOR_BYTES
+    if expires_ms:
+        size += EXPIRY_BYTES
+    return ENTRY_BYTES + size_of(key) + size
 
 
 def size_in_quota(key: Key, value: Any) -> int:

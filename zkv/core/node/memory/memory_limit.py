@@ -101,7 +101,8 @@ class MemoryLimit:
         self._final_limit_bytes = 0
         is_cache = self.policies.evicts and not storage.overflow.max_bytes
         if is_cache and self.primary.active and 0 < storage.limit_bytes < storage.used_bytes:
-            self._final_limit_bytes, self._shrunk_ms = storage.limit_bytes, state.now_ms
+            self._final_limit_bytes = storage.limit_bytes
+            self._shrunk_ms = state.now_ms
             storage.limit_bytes = int(storage.used_bytes / TRACK_ACCESS_THRESHOLD)  # accesses are seen for a second
         state.timer.request()
 
@@ -196,21 +197,26 @@ class MemoryLimit:
         The data must cause no eviction, and must leave room for other writes.
         """
         quota = self.policies.quota_of(key)
-        if quota and (
-            quota.total_bytes + growth > SPARE_THRESHOLD * quota.quota_bytes
-            or quota.evictor.own_bytes + quota.reservations.bytes + growth > quota.allowed_bytes
-        ):
+        if quota:
+            if quota.total_bytes + growth > SPARE_THRESHOLD * quota.quota_bytes:
+                return False  # the namespace as a whole is nearly full
+            if quota.evictor.own_bytes + quota.reservations.bytes + growth > quota.allowed_bytes:
+                return False  # this primary's part of the quota is used up
+        if not self.limited:
+            return True
+        if self.state.wal.disk.is_full:
             return False
-        if not self.limited or self.state.wal.disk.is_full:
-            return not self.limited
         return self._bytes_over(SPARE_THRESHOLD * self.state.storage.limit_bytes - growth) <= 0
 
     def take_spare_room(self, shard: int, key: Key, growth: int, unapplied: int) -> bool:
         """Like `has_spare_room`, for all replicas of a shard. The growth is deducted from the room of the others."""
         entry = self.state.map.shards[shard]
         spare = self.state.peers.spare_bytes
-        peers = (*entry.replicas, *entry.learners)
-        left = {peer: size - growth for peer in peers if (size := spare.get(peer)) is not None}
+        left = {}
+        for peer in (*entry.replicas, *entry.learners):
+            size = spare.get(peer)
+            if size is not None:  # otherwise the peer has named no limit
+                left[peer] = size - growth
         if min(left.values(), default=0) < 0 or not self.has_spare_room(key, unapplied + growth):
             return False
         spare.update(left)
@@ -249,22 +255,30 @@ class MemoryLimit:
 
     def _may_have_room_later(self, growth: int, kept: Set[Key], unapplied: int) -> bool:
         """Return whether a cache is about to evict for earlier writes, so that it is too early to refuse this one."""
-        if self.state.wal.disk.is_full or not (self.policies.evicts and self._may_evict_for(growth)):
+        if self.state.wal.disk.is_full:
             return False
-        has_locks = bool(self.state.storage.store.locks.by_shard)  # they may prevent those evictions for ever
-        return unapplied > 0 or (not has_locks and self._excess_ahead() > 0 and self.policies.can_free(1, kept))
+        if not self.policies.evicts or not self._may_evict_for(growth):
+            return False
+        if unapplied > 0:
+            return True  # the next attempt may evict what the earlier writes have stored
+        if self.state.storage.store.locks.by_shard:
+            return False  # locks may prevent those evictions for ever
+        return self._excess_ahead() > 0 and self.policies.can_free(1, kept)
 
     def may_evict_later(self, growth: int, size: int, kept: Set[Key]) -> bool:
         """Return whether a cache can hold `size` more bytes of an open transaction, and evict for its growth later."""
-        if growth <= 0 or not (self.limited and self.policies.evicts) or self._bytes_over(self.max_bytes - growth) <= 0:
+        if growth <= 0 or not self.limited or not self.policies.evicts:
             return False
+        if self._bytes_over(self.max_bytes - growth) <= 0:
+            return False  # it fits already
         undecided = self._undecided_bytes()
-        return (
-            max(undecided + size, growth) <= UNDECIDED_SHARE * self.state.storage.limit_bytes
-            and self._lasting_excess(self.max_bytes) <= undecided
-            and self._lasting_excess(self.max_bytes - growth) > 0
-            and self.will_have_room(growth, kept)
-        )
+        if max(undecided + size, growth) > UNDECIDED_SHARE * self.state.storage.limit_bytes:
+            return False  # the open transactions would exceed their share (rule 4)
+        if self._lasting_excess(self.max_bytes) > undecided:
+            return False  # the node would be too full even if all of them aborted
+        if self._lasting_excess(self.max_bytes - growth) <= 0:
+            return False  # it fits without an eviction, once transient memory has been freed
+        return self.will_have_room(growth, kept)
 
     def waits_for_locks(self, growth: int) -> bool:
         """Return whether a write that was just told to wait can get room only once a transaction has ended."""
@@ -354,7 +368,8 @@ class MemoryLimit:
         storage = self.state.storage
         if storage.overflow.max_bytes:
             storage.overflow.record_access(zip(shards, keys, strict=False))
-        is_nearly_full = storage.used_bytes > TRACK_ACCESS_THRESHOLD * storage.limit_bytes > 0
+        threshold_bytes = TRACK_ACCESS_THRESHOLD * storage.limit_bytes  # 0 without a limit
+        is_nearly_full = storage.used_bytes > threshold_bytes > 0
         if self.policies.evictors:
             self.policies.record_access(keys, is_node_nearly_full=is_nearly_full)
         elif is_nearly_full and self.state.settings.eviction == "lru":
@@ -394,7 +409,12 @@ class MemoryLimit:
         """Lower the limit if it is shrinking, and evict entries. Return the time of the next tick."""
         if self._skipped_ms == self.state.now_ms:
             return self.state.now_ms
-        return min(self._shrink(), self._evict_ahead(), self.policies.tick() if self.policies.quotas else inf)
+        shrink_ms = self._shrink()
+        evict_ms = self._evict_ahead()
+        quotas_ms = inf
+        if self.policies.quotas:
+            quotas_ms = self.policies.tick()
+        return min(shrink_ms, evict_ms, quotas_ms)
 
     def _shrink(self) -> float:
         storage = self.state.storage
@@ -430,7 +450,8 @@ class MemoryLimit:
         if not wanted and state.peers.is_backlogged:
             return inf  # other writes would wait behind the evictions; an acknowledgement causes the next tick
         if self.policies.has_victims or state.now_ms >= self._searched_ms + SEARCH_MS:
-            self._evict(excess, EVICTED_PER_TICK, self._kept if wanted else (), include_recent=wanted > 0)
+            spared = self._kept if wanted else ()
+            self._evict(excess, EVICTED_PER_TICK, spared, include_recent=wanted > 0)
             return state.now_ms if self.policies.has_victims else inf
         return inf
 

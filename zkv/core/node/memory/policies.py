@@ -136,7 +136,9 @@ class Policies:
         for name, own_keys in self._by_evictor(keys):
             evictor = self.evictors.get(name, self._general)
             quota = self.quotas.get(name)
-            if evictor.policy == "lru" and (is_node_nearly_full or (quota and quota.is_eviction_near)):
+            if evictor.policy != "lru":
+                continue
+            if is_node_nearly_full or (quota is not None and quota.is_eviction_near):
                 evictor.record_access(own_keys)
 
     def _by_evictor(self, keys: Sequence[Key]) -> Iterable[tuple[str | None, Sequence[Key]]]:
@@ -152,7 +154,8 @@ class Policies:
 
     def evict(self, excess_bytes: float, limit: int, spared: Container[Key], *, include_recent: bool) -> int:
         """Do what `Evictor.evict` does, with the evictor whose turn it is."""
-        self._turn += not self.has_victims
+        if not self.has_victims:
+            self._turn += 1  # see `_candidates`
         for evictor in self._candidates():
             evicted = evictor.evict(excess_bytes, limit, spared, include_recent=include_recent)
             if evicted or not include_recent:
@@ -163,7 +166,9 @@ class Policies:
         """Return the evictors that the next search uses. If none has victims, they take turns to look again."""
         if not self._evicting:
             return [self._general]
-        evictors = self._evicting + [self._general] * (self._general.policy != "none")
+        evictors = list(self._evicting)
+        if self._general.policy != "none":
+            evictors.append(self._general)
         ranked = sorted((evictor for evictor in evictors if evictor.has_victims), key=self._rank, reverse=True)
         return ranked[:EVICTORS_PER_SEARCH] or [evictors[self._turn % len(evictors)]]
 

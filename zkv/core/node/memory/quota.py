@@ -139,7 +139,9 @@ class Quota:
         That is the whole size of an entry that outgrows the quota, so that nothing is evicted for it in vain.
         """
         growth = quota_growth(self.state.storage.store, shard, key, old, new)
-        size = size_in_quota(key, new[0]) if growth > 0 and old[0] is not None else 0
+        size = 0
+        if growth > 0 and old[0] is not None:  # without an old value, the growth is the whole size already
+            size = size_in_quota(key, new[0])
         return size if size > self.quota_bytes else growth
 
     def has_room(self, growth: int, holder: bytes | None = None) -> bool:
@@ -178,9 +180,11 @@ class Quota:
 
     def plan(self, growth: int, kept: Set[Key], holder: bytes | None = None) -> Plan:
         """Return how a write of the current request can get room."""
-        plan = self._planner.choose(growth, self._lacking_bytes(growth, holder), kept, holder, self.state.quotas.writer)
-        is_hopeless = plan is Plan.EVICT_ANYWHERE and not self.tallies.is_exact and self._has_waited()
-        return Plan.REFUSE if is_hopeless else plan
+        lacking = self._lacking_bytes(growth, holder)
+        plan = self._planner.choose(growth, lacking, kept, holder, self.state.quotas.writer)
+        if plan is Plan.EVICT_ANYWHERE and not self.tallies.is_exact and self._has_waited():
+            return Plan.REFUSE  # the room at the other primaries is only a guess, and a wait for it was in vain
+        return plan
 
     def expect_transaction(self, put_bytes: int, keys: Set[Key]) -> None:
         """Distrust the allowance for a while if a transaction is large, so that its keys are not evicted for itself."""
@@ -195,7 +199,9 @@ class Quota:
         reservations.update()
         evictable = int(self.evictor.evictable_bytes(pull.enough_bytes, is_for_quota=True))
         sizes = self.evictor.own_bytes, reservations.bytes, reservations.postponed_by_others(None)
-        held_bytes = None if pull.spare_bytes is None else self._give_way(pull.spare_bytes)
+        held_bytes = None
+        if pull.spare_bytes is not None:  # the question carries a bid
+            held_bytes = self._give_way(pull.spare_bytes)
         return Tally(self.name, pull.number, *sizes, self._approved_bytes, evictable, held_bytes)
 
     def _give_way(self, spare_bytes: int) -> int:
@@ -226,7 +232,8 @@ class Quota:
             return True
         transaction = split_internal(holder)[1]
         since_ms = state.now_ms - WAITER_MS
-        waiters = self._waiters = {name: waiter for name, waiter in self._waiters.items() if waiter[1] > since_ms}
+        waiters = {name: (size, step_ms) for name, (size, step_ms) in self._waiters.items() if step_ms > since_ms}
+        self._waiters = waiters
         if waiters and transaction not in waiters:
             own_share = len(self.evictor.primary.active) / state.settings.shards
             wanted_bytes = (growth + sum(size for size, _ in waiters.values())) / own_share  # at all primaries
@@ -249,8 +256,9 @@ class Quota:
     def admit_pubsub(self, shard: int, key: Key, growth: int) -> int:
         """Like `admit`, for Pub/Sub data (see `pubsub_room`). Its writes evict nothing, and wait for the trimmer."""
         if not is_message_stream(key):
-            fits = growth <= 0 or self._lacking_bytes(growth) <= PUBSUB_SHARE * self.quota_bytes
-            return wire.OK if fits else self.refuse()
+            if growth <= 0 or self._lacking_bytes(growth) <= PUBSUB_SHARE * self.quota_bytes:
+                return wire.OK
+            return self.refuse()
         if growth > self.quota_bytes:
             return self.refuse()
         size = pubsub_room.stored_bytes(self.state, shard, key)
@@ -312,10 +320,13 @@ class Quota:
             self._wanted_since_ms = now_ms  # the earlier writes have their room, so their wait is over
         self._wanted_bytes = max(self._wanted_bytes, growth)
         self._wanted_until_ms = now_ms + WANTED_MS
-        if self.evictor.policy == "none":  # the manager counts what the transaction has reserved as used already
-            growth -= 0 if holder is None else self.reservations.reserved_by(holder)
-        else:  # the manager may expect this primary to evict all that it uses, but a reservation cannot be evicted
+        if self.evictor.policy != "none":
+            # The whole growth is asked for. The manager may expect this primary to evict all that it uses, but a
+            # reservation cannot be evicted.
             self.state.timer.request()
+        elif holder is not None:
+            # The manager counts what the transaction has reserved as used already.
+            growth -= self.reservations.reserved_by(holder)
         self._ask(growth)
 
     def _ask(self, growth: int) -> None:
@@ -377,7 +388,8 @@ class Quota:
             if self._planner.choose(growth, lacking, written, holder, None) in EVICTING:
                 self._ask(growth)
                 self._evict(lacking, EVICTED_AT_ONCE, written)
-            self._spared, self._wanted_until_ms = written, self.state.now_ms + WANTED_MS
+            self._spared = written
+            self._wanted_until_ms = self.state.now_ms + WANTED_MS
             self.state.timer.request()
 
     def evicts_in_ticks_for(self, growth: int) -> bool:
@@ -405,26 +417,39 @@ class Quota:
             self._kept = frozenset()
         if now_ms >= self._unsettled_until_ms:
             self._newest = frozenset()
-        if evictor.policy == "none" or (excess := self._excess_bytes()) <= 0:
+        if evictor.policy == "none":
+            return inf
+        excess = self._excess_bytes()
+        if excess <= 0:
             return inf
         is_wanted = self._approved_bytes > 0
         if not is_wanted and self.state.peers.is_backlogged:
             return now_ms + RESUME_MS  # other writes would wait behind the evictions
-        # The keys that are being written go last, because the other primaries may have keys that are used less.
-        fits_quota = is_wanted and self.total_bytes + self._approved_bytes <= self.quota_bytes
-        spared = self._spared if self._others_may_evict() or fits_quota else self._kept
-        if self._newest and not is_wanted and not ((others := self.tallies.get(None)) and others.wanted_bytes):
-            spared = self._newest
+        spared = self._spared_in_tick(is_wanted=is_wanted)
         if self._evict(excess, EVICTED_PER_TICK, spared, include_recent=is_wanted):
             return now_ms
         return now_ms + RESUME_MS if evictor.has_victims else inf
+
+    def _spared_in_tick(self, *, is_wanted: bool) -> Container[Key]:
+        """Return the keys that a tick must not evict. `is_wanted` means that it evicts for a write that waits here."""
+        # The keys that are being written go last, because the other primaries may have keys that are used less.
+        fits_quota = is_wanted and self.total_bytes + self._approved_bytes <= self.quota_bytes
+        spared = self._spared if self._others_may_evict() or fits_quota else self._kept
+        if not self._newest or is_wanted:
+            return spared
+        # The keys of the last large transaction stay, unless a write waits at another primary.
+        others = self.tallies.get(None)
+        if others is not None and others.wanted_bytes:
+            return spared
+        return self._newest
 
     def _excess_bytes(self) -> float:
         """Return how much to evict now. The manager may have lowered the allowance for a need that has passed."""
         now_ms = self.state.now_ms
         evictor = self.evictor
         wanted = self._approved_bytes
-        excess = evictor.own_bytes - self.allowed_bytes + (wanted and wanted + self.reservations.bytes)
+        needed = wanted + self.reservations.bytes if wanted else 0
+        excess = evictor.own_bytes - self.allowed_bytes + needed
         if excess > 0 and not evictor.has_victims and now_ms >= self._searched_ms + SEARCH_MS:
             self._searched_ms = now_ms
             evictor.evictable_bytes(1, is_for_quota=True)  # this updates `has_victims`
@@ -433,7 +458,8 @@ class Quota:
             return 0
         if self._shrinking_since_ms is None:
             self._shrinking_since_ms = now_ms
-        kept_share = 1 if now_ms < self._unsettled_until_ms + wait_ms(self.state) and not wanted else NEARLY_FULL
+        is_unsettled = now_ms < self._unsettled_until_ms + wait_ms(self.state)  # see `expect_transaction`
+        kept_share = 1 if is_unsettled and not wanted else NEARLY_FULL
         return min(excess, self._planner.surplus_bytes(wanted, self._shrinking_since_ms, kept_share))
 
     def _evict(self, excess_bytes: float, limit: int, spared: Container[Key], *, include_recent: bool = True) -> int:

@@ -71,7 +71,8 @@ class Planner:
         if evictable >= lacking and self._beyond_nearly_full(own + reserved + tallies.backup_bytes()) > 0:
             return Plan.EVICT_HERE
         is_small = evictable >= lacking and growth <= SMALL_WRITE * quota_bytes
-        others = tallies.get(None if is_small else writer)
+        occasion = None if is_small else writer  # for None, any recent tally will do (invariant 2)
+        others = tallies.get(occasion)
         if others is None:
             return Plan.WAIT
         if self._beyond_nearly_full(own + reserved + others.stored_bytes + others.reserved_bytes) <= 0:
@@ -81,8 +82,10 @@ class Planner:
         # What is open at the other primaries may be a part of the same transaction.
         open_bytes = 0 if holder is None else others.reserved_bytes + others.postponed_bytes
         excess = own + others.stored_bytes + open_bytes - evictable - quota_bytes
-        if excess > 0 and (others := tallies.get(writer, excess)) is None:
-            return Plan.WAIT
+        if excess > 0:
+            others = tallies.get(writer, excess)  # now they must look for so many evictable bytes
+            if others is None:
+                return Plan.WAIT
         return Plan.EVICT_ANYWHERE if excess <= others.evictable_bytes else Plan.REFUSE
 
     def _without_eviction(self, own: int, writer: Hashable) -> Plan:
@@ -91,7 +94,9 @@ class Planner:
         if tallies.backup_bytes() > room:
             return Plan.REFUSE
         others = tallies.get(writer)
-        return Plan.REFUSE if others is not None and others.stored_bytes + others.reserved_bytes > room else Plan.ASK
+        if others is not None and others.stored_bytes + others.reserved_bytes > room:
+            return Plan.REFUSE
+        return Plan.ASK
 
     def surplus_bytes(self, wanted: int, occasion: Hashable, kept_share: float) -> float:
         """Return the most that this primary may evict, if a write waits for `wanted` bytes here.

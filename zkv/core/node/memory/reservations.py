@@ -34,17 +34,24 @@ class Reservations:
         shard, transaction = split_internal(key)
         self.bytes -= self.reserved_by(key)
         self._growths[transaction] = self._open_growths(transaction) | {shard: growth}
-        (self._postponed.add if is_postponed else self._postponed.discard)(transaction)
+        if is_postponed:
+            self._postponed.add(transaction)
+        else:
+            self._postponed.discard(transaction)
         self.bytes += self.reserved_by(key)
 
     def reserved_by(self, key: bytes) -> int:
         """Return the part of `bytes` that belongs to one transaction."""
         transaction = split_internal(key)[1]
-        return 0 if transaction in self._postponed else max(0, sum(self._growths.get(transaction, {}).values()))
+        if transaction in self._postponed:
+            return 0
+        return max(0, sum(self._growths.get(transaction, {}).values()))
 
     def reserved_by_others(self, key: bytes | None) -> int:
         """Return the rest of `bytes`."""
-        return self.bytes - (0 if key is None else self.reserved_by(key))
+        if key is None:
+            return self.bytes
+        return self.bytes - self.reserved_by(key)
 
     def growth_elsewhere(self, key: bytes) -> int:
         """Return the growth of a transaction in the shards other than that of `key`."""
@@ -63,12 +70,15 @@ class Reservations:
 
     def postponed_by_others(self, key: bytes | None) -> int:
         """Return the growth of the other transactions that are yet to be admitted."""
-        others = self._postponed - {key and split_internal(key)[1]}
+        others = self._postponed
+        if key:
+            others = others - {split_internal(key)[1]}
         return sum(max(0, sum(self._open_growths(transaction).values())) for transaction in others)
 
     def update(self) -> None:
         """Forget the records and intents that have been applied or discarded."""
-        self._growths = {name: growths for name in self._growths if (growths := self._open_growths(name))}
+        remaining = {name: self._open_growths(name) for name in self._growths}
+        self._growths = {name: growths for name, growths in remaining.items() if growths}
         self._postponed.intersection_update(self._growths)
         admitted = (growths for name, growths in self._growths.items() if name not in self._postponed)
         self.bytes = sum(max(0, sum(growths.values())) for growths in admitted)
@@ -79,4 +89,8 @@ class Reservations:
 
     def _is_open(self, shard: int, transaction: bytes) -> bool:
         lock = self._locks.find(shard, internal_key(shard, transaction))
-        return lock is not None and (lock.is_prepared or (lock.intent.state == LOCKED and bool(lock.intent.anchors)))
+        if lock is None:
+            return False
+        if lock.is_prepared:
+            return True
+        return lock.intent.state == LOCKED and bool(lock.intent.anchors)  # it has written members ahead

@@ -65,7 +65,7 @@ class Sweep:
             under_hand = next(self._hand, None)
             if under_hand is None:
                 self.is_exhausted = self._is_complete and not self._has_found
-                begun = begun + 1
+                begun += 1
                 if begun > MAX_NEW_SWEEPS:
                     return
                 self._on_begin()
@@ -86,9 +86,12 @@ class Sweep:
         """Yield a slice of each shard in turn. Emptying one shard after another would relieve only their backups."""
         turns = deque((shard, self._slices(shard, may_skip=may_skip)) for shard in sorted(self._primary.active))
         while turns:
-            shard, slices = turn = turns.popleft()
-            if shard in self._primary.active and (keys := next(slices, None)) is not None:
-                turns.append(turn)
+            shard, slices = turns.popleft()
+            if shard not in self._primary.active:
+                continue
+            keys = next(slices, None)
+            if keys is not None:
+                turns.append((shard, slices))
                 yield from zip(repeat(shard), keys)
 
     def _slices(self, shard: int, *, may_skip: bool) -> Iterator[list[Key]]:

@@ -114,13 +114,16 @@ class Tallies:
             self._answers = None  # nobody has repeated its questions
         self._used_ms = state.now_ms
         if 2 * enough_bytes >= self._enough_bytes or state.now_ms > self._enough_ms + wait_ms(state):
-            self._enough_bytes, self._enough_ms = ceil(2 * enough_bytes), state.now_ms
+            self._enough_bytes = ceil(2 * enough_bytes)
+            self._enough_ms = state.now_ms
         is_usable = self._began_after(writer) and self._is_recent() and enough_bytes <= self._answered.enough_bytes
         if not is_usable or state.now_ms >= self._ended_ms + REFRESH_MS:
             self._send()
         if is_usable:
             return self._others
-        return self._guess() if self._answers is not None and state.now_ms > self._began_ms + wait_ms(state) else None
+        if self._answers is not None and state.now_ms > self._began_ms + wait_ms(state):
+            return self._guess()  # some primary has not answered in time
+        return None
 
     def bid(self, needed_bytes: int) -> None:
         """Bid for an allowance of `needed_bytes` plus an equal part of the rest, if a recent tally shows that room."""
@@ -149,15 +152,19 @@ class Tallies:
         if self._answers is None or tally.number != self._pull.number or boot not in self._primaries:
             return
         self._answers[boot] = tally
-        if len(self._answers) == len(self._primaries):
-            answers = self._answers.values()
-            self._answers = None
-            if self._state.now_ms <= self._began_ms + wait_ms(self._state):  # or else the first answers are old
-                self._others = Others(*map(sum, zip(*(answer[2:-1] for answer in answers), strict=True)))
-                self._answered, self._ended_ms = self._pull, self._state.now_ms
-                self._took_ms = self._ended_ms - self._began_ms
-                if self._bid_bytes:
-                    self._settle_bid(sum(answer.held_bytes or 0 for answer in answers))
+        if len(self._answers) < len(self._primaries):
+            return
+        answers = self._answers.values()
+        self._answers = None
+        if self._state.now_ms > self._began_ms + wait_ms(self._state):
+            return  # the first answers are old
+        sizes = (answer[2:-1] for answer in answers)  # the fields of a `Tally` that `Others` has too
+        self._others = Others(*map(sum, zip(*sizes, strict=True)))
+        self._answered = self._pull
+        self._ended_ms = self._state.now_ms
+        self._took_ms = self._ended_ms - self._began_ms
+        if self._bid_bytes:
+            self._settle_bid(sum(answer.held_bytes or 0 for answer in answers))
 
     def _settle_bid(self, held_bytes: int) -> None:
         """Raise the allowance towards the bid, as far as the other primaries do not hold the room."""

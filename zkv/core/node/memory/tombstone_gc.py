@@ -46,6 +46,12 @@ Columns = Sequence[Sequence[Any]]
 """The shards, versions and keys of tombstones."""
 
 
+def _oldest_due_ms(queue_with_age: tuple[deque[TombstoneBatch], float]) -> float:
+    """Return when the oldest batch of one of the collector's `_queues` is due, or inf if it has none."""
+    queue, keep_ms = queue_with_age
+    return queue[0].at_ms + keep_ms if queue else inf
+
+
 class TombstoneCollector:
     """Drops the tombstones of one node, in all of its roles."""
 
@@ -76,14 +82,15 @@ class TombstoneCollector:
         if now_ms < self._next_drop_ms() and not (now and self._budget > 0):
             return
         if now_ms != self._dropped_ms:
-            self._dropped_ms, self._budget = now_ms, self._slice_size()
+            self._dropped_ms = now_ms
+            self._budget = self._slice_size()
         self._lowest_counters.clear()
         queues = self._queues()
         rechecks = tombstones.rechecks
         budget = self._budget
         while self._budget > 0:
             # Take whatever has been due for longest, so that a steady flow of one kind does not starve the others.
-            queue, keep_ms = min(queues, key=lambda item: item[0][0].at_ms + item[1] if item[0] else inf)
+            queue, keep_ms = min(queues, key=_oldest_due_ms)
             due_ms = queue[0].at_ms + keep_ms if queue else inf
             if rechecks and rechecks[0].due_ms <= min(due_ms, now_ms):
                 self._recheck(heappop(rechecks))
@@ -119,7 +126,8 @@ class TombstoneCollector:
             storage = self.state.storage
             is_urgent = storage.is_under_pressure or storage.debts.tombstones.is_overdue
             return self._dropped_ms if is_urgent else self._pace.due_ms
-        return self._dropped_ms + (PRESSURE_MS if self.state.storage.is_under_pressure else DROP_MS)
+        interval_ms = PRESSURE_MS if self.state.storage.is_under_pressure else DROP_MS
+        return self._dropped_ms + interval_ms
 
     def _drop_oldest(self, queue: deque[TombstoneBatch], until_ms: float) -> None:
         """Drop tombstones that were queued by `until_ms`, and set aside those that are still needed."""
@@ -137,7 +145,8 @@ class TombstoneCollector:
         """Drop those of the tombstones that still exist and are not needed. Return the needed ones."""
         store = self.state.storage.store
         self._budget -= len(columns[0])
-        shards, versions, _ = columns = rows_where(store.are_tombstones(*columns), *columns)
+        columns = rows_where(store.are_tombstones(*columns), *columns)
+        shards, versions, _ = columns
         # A shard commits in the order of its versions, so usually only its newest tombstone must be checked.
         newest = dict(sorted(zip(shards, versions, strict=True), key=itemgetter(1)))
         held = {shard for shard, version in newest.items() if not self._may_drop(shard, version, by_client=by_client)}
@@ -145,7 +154,8 @@ class TombstoneCollector:
         if held:
             rows = zip(shards, versions, strict=True)
             are_free = [row[0] not in held or self._may_drop(*row, by_client=by_client) for row in rows]
-            columns, needed = rows_where(are_free, *columns), rows_where(list(map(not_, are_free)), *columns)
+            needed = rows_where(list(map(not_, are_free)), *columns)
+            columns = rows_where(are_free, *columns)
         if columns[0]:
             store.drop_tombstones(*columns)
             self.primary.announce_drops(DropPart(*columns))
@@ -182,15 +192,24 @@ class TombstoneCollector:
     def _may_drop(self, shard: int, version: int, *, by_client: bool) -> bool:
         """Return whether no replica of `shard` needs this node to keep the tombstone with this version."""
         entry = self.state.map.shards[shard]
-        boot = self.state.boot
         if shard in self.state.storage.kept and wire.epoch_of(version) < entry.epoch:
             return True  # it may never commit, and the backfill would remove it anyway
         # During a backfill, keep the tombstones of client deletes, or the learner might keep older entries. The others
         # can go, because chunks, deletes and drops reach the learner in order in one stream.
         if by_client and entry.learners:
             return False
-        if entry.primary == boot:
-            return self.primary.group_of_committed(shard, version) is not None
+        if entry.primary == self.state.boot:
+            return self._is_committed_at_primary(shard, version)
+        return self._is_committed_at_backup(shard, version)
+
+    def _is_committed_at_primary(self, shard: int, version: int) -> bool:
+        """Return whether this node, which is the primary of `shard`, has committed a delete (SAFETY 10)."""
+        return self.primary.group_of_committed(shard, version) is not None
+
+    def _is_committed_at_backup(self, shard: int, version: int) -> bool:
+        """Return whether this node, which is not the primary of `shard`, knows a delete to be committed (SAFETY 10)."""
+        entry = self.state.map.shards[shard]
+        boot = self.state.boot
         if boot not in entry.replicas and boot not in entry.learners:
             return False  # a recovered copy knows nothing about commits
         return self._read_leases.is_committed(shard, version, self._lowest_counters)
