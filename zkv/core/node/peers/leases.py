@@ -118,19 +118,25 @@ class Leases:
     def record_grant(self, peer: int, token: int, grantor_version: int, own_version: int) -> bool:
         """Record a grant. Return False if it matches no pending request."""
         lease = self._peers.get(peer)
-        sent_ms = lease.pending.pop(token, None) if lease else None
-        if lease is None or sent_ms is None:
+        if lease is None:
+            return False
+        sent_ms = lease.pending.pop(token, None)
+        if sent_ms is None:
             return False
         lease.confirmed_ms = max(lease.confirmed_ms, sent_ms)
         lease.waiting_since_ms = min(
             (ms for ms in lease.pending.values() if ms > lease.confirmed_ms), default=float("inf")
         )
-        expiry_ms = sent_ms + self.lease_ms if grantor_version >= self._longer_since else sent_ms + self._shortest_ms
+        expiry_ms = sent_ms + self._duration_ms(grantor_version)
         # A grant that is not usable yet must not replace one that is.
         lease.future_grants.append((grantor_version, expiry_ms))
         self._apply_grants(lease, own_version)
         del lease.future_grants[:-MAX_FUTURE_GRANTS]
         return True
+
+    def _duration_ms(self, grantor_version: int) -> float:
+        """Return how long a grant lasts that was given under this map version (SAFETY 11)."""
+        return self.lease_ms if grantor_version >= self._longer_since else self._shortest_ms
 
     def on_map_installed(self, own_version: int) -> None:
         """Put into effect the grants given under maps up to `own_version`, which this node has just installed."""

@@ -120,7 +120,10 @@ class Peers:
             )
         )
         if stream.push(frame, self._context.now_ms):
-            self._outbox.send_frame((stream.direct_seq == seq and stream.direct) or peer, frame)
+            if stream.direct_seq == seq and stream.direct:  # `push` has chosen the direct connection
+                self._outbox.send_frame(stream.direct, frame)
+            else:
+                self._outbox.send_frame(peer, frame)
         if commits:
             stream.uncommitted.append(seq)
         elif not stream.uncommitted:
@@ -133,6 +136,7 @@ class Peers:
 
     def synced_seq_of(self, stream: InStream | None) -> int:
         """Return the sequence number of the batch that ended the stream's last backfill, or 0 until it is synced."""
-        if stream is None or not self._wal.is_synced(stream.seal[1]):
+        if stream is None:
             return 0
-        return stream.seal[0]
+        seq, append = stream.seal
+        return seq if self._wal.is_synced(append) else 0

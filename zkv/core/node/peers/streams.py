@@ -152,13 +152,11 @@ class OutStream:
         self.unacked.append((self.last_seq, frame))
         size = len(frame)
         self.bytes += size
-        is_direct = (
-            self.direct is not None
-            and self.acked >= self.dealer_seq
-            and size <= DIRECT_BYTES
-            and self.bytes <= DIRECT_WINDOW_BYTES
-        )
-        if self.is_held or not self.window.has_room(size) or (not is_direct and self.acked < self.direct_seq):
+        is_small = size <= DIRECT_BYTES and self.bytes <= DIRECT_WINDOW_BYTES
+        # A batch must not overtake one that is unacknowledged on the other connection (SAFETY 7).
+        is_direct = self.direct is not None and is_small and self.acked >= self.dealer_seq
+        would_overtake = not is_direct and self.acked < self.direct_seq
+        if self.is_held or not self.window.has_room(size) or would_overtake:
             self.waiting.append(frame)
             return False
         if is_direct:
@@ -191,7 +189,8 @@ class OutStream:
             return frames
         while waiting and self.window.has_room(len(waiting[0])):
             frames.append(waiting.popleft())
-            self.dealer_seq = self.sent_seq = self.sent_seq + 1
+            self.sent_seq += 1
+            self.dealer_seq = self.sent_seq
             self.window.record_sent(self.sent_seq, len(frames[-1]), now_ms)
         return frames
 
@@ -246,7 +245,8 @@ class OutStream:
             return []
         self.interval_ms = min(2 * self.interval_ms, RESEND_MAX_MS)
         self.timer_ms = now_ms
-        return [self.unacked[-1 - len(self.waiting)][1]]
+        _, frame = self.unacked[-1 - len(self.waiting)]  # the waiting frames have not been sent
+        return [frame]
 
     def resend_for_gap(self, now_ms: float) -> list[bytes]:
         """Return the batches to retransmit for a gap that the peer has reported. Repeated reports are rate-limited."""

@@ -140,7 +140,10 @@ class Backfill:
         self.sent -= shards
         self.shards = deque(shard for shard in self.shards if shard not in shards)
         if self.shard in shards:
-            self.shard, self.copy, self.keys, self.pending_keys = -1, None, iter(()), []
+            self.shard = -1
+            self.copy = None
+            self.keys = iter(())
+            self.pending_keys = []
             self.difference = None
             self.next_keys = []
         self.offers.forget(shards)
@@ -186,9 +189,11 @@ class Backfills:
         self.state.timer.request()  # any acknowledgement may make room for the next chunk
         self._sync_with_groups()
         self._refill_budget()
-        self._due_ms = inf if self._pace.is_due else self._pace.due_ms
         if self._pace.is_due:
+            self._due_ms = inf
             self._run_slice()
+        else:
+            self._due_ms = self._pace.due_ms
         for backfill in self.running.values():
             self._promote(backfill)
         self.state.stats.fill_left_keys = sum(backfill.remaining_keys for backfill in self.running.values())
@@ -206,7 +211,7 @@ class Backfills:
         for backfills in turns:
             self._send_chunks(backfills)
         if not self._has_time:
-            self._slices = self._slices + 1
+            self._slices += 1
             self._slice_cost = 0
             self._pace.begin(writes=True)
             self._due_ms = self._pace.due_ms
@@ -264,14 +269,17 @@ class Backfills:
         window = least + int(self._rate() * rtt_ms / CHUNK_BYTES)
         for backfill in backfills:
             stream = self.state.peers.stream_to(backfill.learner)
-            # If batches are waiting, the link is slower than the rate. Further chunks would only queue in the stream,
-            # which has to deliver them even if the backfill is aborted.
-            while (
-                in_flight < (least if stream.waiting else window)
-                and self._budget_bytes > 0
-                and self.state.peers.has_disk_room(backfill.learner)
-                and (packed := self._next_chunk(backfill))
-            ):
+            while True:
+                # If batches are waiting, the link is slower than the rate. Further chunks would only queue in the
+                # stream, which has to deliver them even if the backfill is aborted.
+                allowed = least if stream.waiting else window
+                if in_flight >= allowed or self._budget_bytes <= 0:
+                    break
+                if not self.state.peers.has_disk_room(backfill.learner):
+                    break
+                packed = self._next_chunk(backfill)
+                if not packed:
+                    break
                 backfill.last_seq = self.state.peers.send_batch(backfill.learner, packed, commits=False)
                 backfill.in_flight.append(backfill.last_seq)
                 self._slice_cost += BATCH_COST + len(packed) // BYTES_PER_COST
@@ -290,18 +298,23 @@ class Backfills:
             if sessions:
                 return sessions
             past = next(backfill.history_batches, None)
+            if past:
+                return past
             if past is not None:
-                if past:
-                    return past
-            elif backfill.shard in backfill.group.shards and (chunk := self._next_of_shard(backfill)) is not None:
-                return chunk
-            elif backfill.shards:
+                continue  # that part of the history has no events of these shards
+            if backfill.shard in backfill.group.shards:
+                chunk = self._next_of_shard(backfill)
+                if chunk is not None:
+                    return chunk
+            if backfill.shards:
                 if not self._begin_shard(backfill):
                     break
             elif not self._begin_round(backfill):
                 backfill.remaining_keys = 0
                 backfill.all_sent = True
-                return None if backfill.sealed else self._seal(backfill)
+                if backfill.sealed:
+                    return None
+                return self._seal(backfill)
         return b""
 
     def _seal(self, backfill: Backfill) -> bytes:
@@ -333,7 +346,9 @@ class Backfills:
     def _begin_shard(self, backfill: Backfill) -> bool:
         """Move to the next shard of the round. Return False if the learner's offer for it has not arrived yet."""
         storage = self.state.storage
-        offer = backfill.offers.take(backfill.shards) if features.CATCH_UP in self.state.used_features else ()
+        offer: Sequence[int] | None = ()
+        if features.CATCH_UP in self.state.used_features:
+            offer = backfill.offers.take(backfill.shards)
         if offer is None:
             self._due_ms = min(self._due_ms, backfill.offers.due_ms)
             return False
@@ -362,7 +377,8 @@ class Backfills:
         self._slice_cost += len(indices)
         is_last = not difference.unwanted
         if is_last:
-            backfill.difference, backfill.keys = None, iter(difference.lacking)
+            backfill.difference = None
+            backfill.keys = iter(difference.lacking)
             backfill.remaining_keys -= backfill.copy.count - len(difference.lacking)
             self.state.counters["offers compared"] += 1
         epoch = self.state.map.shards[backfill.shard].epoch
@@ -450,29 +466,38 @@ class Backfills:
 
     def _next_entries_batch(self, backfill: Backfill) -> bytes | None:
         """Return the next chunk of the current shard, empty bytes if it is not ready yet, or None at the end."""
-        table = self.state.storage.store.view(backfill.shard)
+        table = self._present_entries(backfill)
         chosen = backfill.pending_keys or self._choose_keys(backfill, table)
-        found = {key: entry for key in chosen if (entry := table.get(key)) is not None}
+        found = {}
+        for key in chosen:
+            entry = table.get(key)
+            if entry is not None:
+                found[key] = entry
         entries = self.state.storage.overflow.load_values(list(found.values()))
         if entries is None:
             backfill.pending_keys = chosen
             return b""
         backfill.pending_keys = []
         keys = list(found)
+        if not chosen:
+            return None
         if not keys:  # the chosen keys are gone, but others may follow
-            self._due_ms = self.state.now_ms if chosen else self._due_ms
-            return b"" if chosen else None
+            self._due_ms = self.state.now_ms
+            return b""
         self.state.stats.fill_keys += len(keys)
         epoch = self.state.map.shards[backfill.shard].epoch
         versions, values, expiries = columns_of(entries)
         return packed_parts([BackfillPart(backfill.shard, epoch, keys, versions, values, expiries)])
 
+    def _present_entries(self, backfill: Backfill) -> TableView:
+        """Return the entries of the current shard. A chunk has them as they are when it is built (SAFETY 21)."""
+        return self.state.storage.store.view(backfill.shard)
+
     def _choose_keys(self, backfill: Backfill, table: TableView) -> list[Any]:
         """Return as many of the shard's remaining keys as fit into a chunk. The list is empty only at the end."""
         keys = backfill.next_keys or list(islice(backfill.keys, self._chunk_entries))
-        number, _ = count_within(
-            self.state.storage, keys, list(map(table.get, keys, repeat(ABSENT))), self._chunk_bytes
-        )
+        entries = list(map(table.get, keys, repeat(ABSENT)))
+        number, _ = count_within(self.state.storage, keys, entries, self._chunk_bytes)
         backfill.next_keys = keys[number:]
         backfill.remaining_keys -= number
         self._slice_cost += number
@@ -489,12 +514,9 @@ class Backfills:
         if complete and not backfill.joined and self.has_grant(backfill):
             backfill.joined = True
             self.primary.join(group, backfill.learner)
-        if (
-            backfill.joined
-            and not backfill.reported
-            and self.is_caught_up(backfill, acked)
-            and self.is_durable(backfill)
-        ):
+        if not backfill.joined or backfill.reported:
+            return
+        if self.is_caught_up(backfill, acked) and self.is_durable(backfill):
             backfill.reported = True
             state.counters["backfills reported"] += 1
             self.reports.add(backfill.learner, backfill.group.shards)
@@ -504,13 +526,15 @@ class Backfills:
         peers = self.state.peers
         until_ms = peers.leases.until_ms((backfill.learner,), backfill.group.changed)
         notices = peers.cache_notices
-        return notices.is_confirmed(until_ms) if notices.is_sending else until_ms > self.state.now_ms
+        if notices.is_sending:
+            return notices.is_confirmed(until_ms)
+        return until_ms > self.state.now_ms
 
     def is_caught_up(self, backfill: Backfill, acked: int) -> bool:
         """Return whether the learner has acknowledged every batch up to the commit point."""
-        return acked >= max(
-            backfill.last_seq, backfill.group.committed_seqs[backfill.group.receivers.index(backfill.learner)]
-        )
+        group = backfill.group
+        committed_seq = group.committed_seqs[group.receivers.index(backfill.learner)]
+        return acked >= max(backfill.last_seq, committed_seq)
 
     def is_durable(self, backfill: Backfill) -> bool:
         """Return whether the learner has synced the whole backfill to its WAL, or has no WAL (SAFETY 34)."""
@@ -543,6 +567,8 @@ class Backfills:
 
 def _history_part(head: Sequence[Sequence[int]], rows: list[tuple[int, Event]]) -> bytes:
     shards, epochs, floors = head
-    of, events = zip(*rows, strict=True) if rows else ((), ())
-    versions, kinds, keys, values, expiries = zip(*events, strict=True) if rows else ((),) * 5
+    if not rows:
+        return packed_parts([HistoryPart(shards, epochs, floors, (), (), b"", (), (), ())])
+    of, events = zip(*rows, strict=True)
+    versions, kinds, keys, values, expiries = zip(*events, strict=True)
     return packed_parts([HistoryPart(shards, epochs, floors, of, versions, bytes(kinds), keys, values, expiries)])

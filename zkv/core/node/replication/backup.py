@@ -120,7 +120,8 @@ class Backup:
         state = self.state
         self._acks_due[sender] = route
         state.storage.apply(part)
-        state.client_load.requests += len(part.keys) <= FEW_ROWS and part.client != SYSTEM  # as in `_apply_writes`
+        if len(part.keys) <= FEW_ROWS and part.client != SYSTEM:  # as in `_apply_writes`
+            state.client_load.requests += 1
         state.storage.tails.keep(sender, seq, [part])
         state.storage.tails.release(sender, committed)
 
@@ -198,7 +199,8 @@ class Backup:
                 part = part.pick(accepted)
         state.storage.apply(part)
         # A client waits for this backup. Longer parts may be those of a flush, which must not slow itself down.
-        state.client_load.requests += len(part.keys) <= FEW_ROWS and part.client != SYSTEM
+        if len(part.keys) <= FEW_ROWS and part.client != SYSTEM:
+            state.client_load.requests += 1
         return part
 
     def _expand(self, header: wire.Header, parts: Sequence[Part]) -> list[WritesPart]:
@@ -273,7 +275,9 @@ class Backup:
         """
         entry = self.state.map.shards[shard]
         boot = self.state.boot
-        return entry.epoch == epoch and entry.primary == sender and (boot in entry.replicas or boot in entry.learners)
+        if entry.epoch != epoch or entry.primary != sender:
+            return False
+        return boot in entry.replicas or boot in entry.learners
 
     def _refuse(self, stream: InStream, shard: int, seq: int) -> None:
         self.state.counters["fenced entries"] += 1

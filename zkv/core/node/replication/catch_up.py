@@ -65,7 +65,15 @@ class CatchUp:
         if not self._pulls and not self.state.storage.kept:
             return inf
         has_shed = self._shed()
-        for shard, (route, sender, pull) in list(self._pulls.items()) if self._pace.is_due else ():
+        if self._pace.is_due:
+            self._answer_pulls()
+        if has_shed:
+            return self.state.now_ms
+        return self._pace.due_ms if self._pulls else inf
+
+    def _answer_pulls(self) -> None:
+        """Answer the queued requests, up to and including the first whose answer has digests."""
+        for shard, (route, sender, pull) in list(self._pulls.items()):
             pages = self._pages(sender, pull)
             if pages or not self._is_current(sender, shard, pull.epochs[0]):
                 del self._pulls[shard]
@@ -74,7 +82,6 @@ class CatchUp:
             if any(page.digests for page in pages):
                 self._pace.begin()
                 break
-        return self.state.now_ms if has_shed else self._pace.due_ms if self._pulls else inf
 
     def _is_current(self, sender: int, shard: int, epoch: int) -> bool:
         shards = self.state.map.shards
@@ -99,17 +106,19 @@ class CatchUp:
             kept = storage.kept.get(shard)
             if kept is None:
                 pages.append(DigestPage(shard, (), is_last=True))
-            elif (more := kept.take(min(room, max(0, start + room - len(kept.offered))))) is None:
-                break
             else:
+                lacking = max(0, start + room - len(kept.offered))
+                more = kept.take(min(room, lacking))
+                if more is None:
+                    break
                 kept.offered += more
                 keys = kept.offered[start : start + room]
                 entries = storage.store.entries_in(shard, keys)
                 count, size = count_within(storage, keys, entries, room_bytes)
                 is_last = kept.is_exhausted and start + count >= len(kept.offered)
                 pages.append(DigestPage(shard, digests_of(storage.store, keys[:count], entries[:count]), is_last))
-                room = room - count
-                room_bytes = room_bytes - size
+                room -= count
+                room_bytes -= size
                 if not is_last or min(room, room_bytes) <= 0:
                     break
             start = 0
@@ -141,7 +150,9 @@ class CatchUp:
         if idle is not None and (state.peers.primaries or any(state.boot == each.primary for each in state.map.shards)):
             storage.clear_shards({idle})
             return True
-        for shard, kept in reversed(storage.kept.items()) if needed_bytes > storage.limit_bytes else ():
+        if needed_bytes <= storage.limit_bytes:
+            return False
+        for shard, kept in reversed(storage.kept.items()):
             if not kept.is_exhausted:
                 keys = kept.take(SHED_ENTRIES)
                 if keys is not None:

@@ -42,11 +42,11 @@ def count_within(
 ) -> tuple[int, int]:
     """Return a number of leading entries that fit into `most_bytes`, and their size. The first always fits."""
     number = len(keys)
-    while (size := size_of_all(keys[:number]) + storage.overflow.size_of_all(entries[:number])) > most_bytes:
-        if number <= 1:
-            break
+    while True:
+        size = size_of_all(keys[:number]) + storage.overflow.size_of_all(entries[:number])
+        if size <= most_bytes or number <= 1:
+            return number, size
         number = max(1, min(number * most_bytes // size, number * 3 // 4))
-    return number, size
 
 
 class Offers:
@@ -74,7 +74,8 @@ class Offers:
             asked = list(islice(shards, PULLED_SHARDS))
             epochs = [state.map.shards[shard].epoch for shard in asked]
             self._pull = DigestPull(next(self._tokens), len(self._partial.get(asked[0], ())), asked, epochs)
-            self._interval_ms, self.due_ms = PULL_MS, state.now_ms
+            self._interval_ms = PULL_MS
+            self.due_ms = state.now_ms
         if state.now_ms >= self.due_ms:
             state.outbox.send(self._learner, self._pull)
             self.due_ms = state.now_ms + self._interval_ms + state.peers.stream_to(self._learner).round_trip.bound_ms
@@ -136,5 +137,6 @@ class Difference:
                 remaining = remaining[number:]
                 yield number // 2 + size // BYTES_PER_COST
         while buckets:
-            self.unwanted.extend(left := buckets.pop().values())
+            left = buckets.pop().values()
+            self.unwanted.extend(left)
             yield len(left) // 8

@@ -18,14 +18,22 @@ def join_steps(parts: Iterable[Part]) -> list[Part]:
     joined: list[Part] = []
     for writer, same in groupby(parts, _writer_of_small_step):
         run: list[Any] = list(same)
-        joined += run if writer is None or len(run) == 1 else [_concatenated(run)]
+        if writer is None or len(run) == 1:
+            joined += run
+        else:
+            joined.append(_concatenated(run))
     return joined
 
 
 def _writer_of_small_step(part: Part) -> tuple[int, int, int] | None:
-    if type(part) is WritesPart and part.indices and len(part.keys) <= FEW_ROWS and is_record(part.keys[-1]):
-        return part[:3]
-    return None
+    """Return the client, batch and watermark of a part that is a small step of a transaction, or else None."""
+    if type(part) is not WritesPart:
+        return None
+    if not part.indices:
+        return None  # `_concatenated` needs the index of each row
+    if len(part.keys) > FEW_ROWS or not is_record(part.keys[-1]):
+        return None
+    return part.client, part.batch, part.watermark
 
 
 def _concatenated(parts: Sequence[WritesPart]) -> WritesPart:

@@ -58,11 +58,10 @@ class LeaseRenewal:
                 interval_ms = self._interval_ms(peer)
             if state.now_ms >= leases.requested_ms(peer) + interval_ms:
                 self._request_lease(peer)
-            next_ms = (
-                leases.waiting_since_ms(peer) + settings.dead_ms
-                if self.manager_link.is_idle
-                else leases.requested_ms(peer) + interval_ms
-            )
+            if self.manager_link.is_idle:
+                next_ms = leases.waiting_since_ms(peer) + settings.dead_ms
+            else:
+                next_ms = leases.requested_ms(peer) + interval_ms
             due_ms = min(due_ms, next_ms)
         return due_ms
 

@@ -126,8 +126,14 @@ class Primary:
     def _send_reply(self, reply: PendingReply) -> None:
         """Send a reply whose versions are all committed, or hold it if its leases or epochs have lapsed (SAFETY 5)."""
         self.waiting.pop(reply, None)
-        answered = reply.result_shards() if reply.statuses is not None else reply.distinct_shards or reply.shards
-        if self.covers(answered) and not (reply.writes and self.is_under_replicated(answered)):
+        if reply.statuses is None:
+            answered = reply.distinct_shards or reply.shards
+        else:
+            answered = reply.result_shards()
+        may_send = self.covers(answered)
+        if may_send and reply.writes:  # a shard may have lost replicas since the write was executed (SAFETY 27)
+            may_send = not self.is_under_replicated(answered)
+        if may_send:
             self.unleased.pop(reply, None)
             self.state.outbox.send_reply(reply)
         else:
@@ -234,10 +240,14 @@ class Primary:
         for group, positions in self._split_by_group(short.shards).items():
             if group is None or not any(short.bases[at] for at in positions):
                 continue
-            if group.learners:
+            if self._may_lack_bases(group):
                 self.state.counters["appends sent whole to learners"] += 1
             elif group.backups:
                 group.suffixes[len(group.parts) - 1] = short.pick(positions)
+
+    def _may_lack_bases(self, group: ReplicaGroup) -> bool:
+        """Return whether a receiver of the group may lack the values that suffixes extend (SAFETY 41)."""
+        return bool(group.learners)
 
     def remove(self, rows: Sequence[tuple[int, str | bytes]], kind: int, *, is_for_quota: bool = False) -> None:
         """Delete expired or evicted entries as a replicated write (SAFETY 9). `kind` is the kind of watch event."""
@@ -256,10 +266,12 @@ class Primary:
     def announce_drops(self, part: DropPart) -> None:
         """Queue each group's share of dropped tombstones. Those of shards that have no group here are left out."""
         for group, positions in self._split_by_group(part.shards).items():
-            if group is not None:
-                self.notify(
-                    group, part if len(positions) == len(part.keys) else DropPart(*map(picker(positions), part))
-                )
+            if group is None:
+                continue
+            if len(positions) == len(part.keys):
+                self.notify(group, part)
+            else:
+                self.notify(group, DropPart(*map(picker(positions), part)))
 
     def flush_if_large(self, request_bytes: int) -> None:
         """Count the size of an executed request, and send the pending batches if they have grown large."""
@@ -273,14 +285,16 @@ class Primary:
         state = self.state
         for group in self._dirty:
             if group.suffixes:
-                packed = packed_parts([group.suffixes.get(at, part) for at, part in enumerate(group.parts)])
+                parts = [group.suffixes.get(at, part) for at, part in enumerate(group.parts)]
+            elif len(group.parts) > 1:
+                parts = join_steps(group.parts)
             else:
-                packed = packed_parts(join_steps(group.parts) if len(group.parts) > 1 else group.parts)
+                parts = group.parts
+            packed = packed_parts(parts)
             if not group.pending:
                 self._uncommitted_groups += 1
-            group.pending.append(
-                (self.counter, tuple([state.peers.send_batch(peer, packed) for peer in group.receivers]))
-            )
+            seqs = tuple([state.peers.send_batch(peer, packed) for peer in group.receivers])
+            group.pending.append((self.counter, seqs))
             if group.suffixes:
                 self._record_omitted(group)
             writes = [part for part in group.parts if type(part) is WritesPart]
@@ -324,7 +338,8 @@ class Primary:
         moved = False
         while pending:
             counter, seqs = pending[0]
-            if needed and not self._acked_by_all(needed, seqs if required is None else [seqs[at] for at in required]):
+            needed_seqs = seqs if required is None else [seqs[at] for at in required]
+            if needed and not self._acked_by_all(needed, needed_seqs):
                 break
             pending.popleft()
             moved = True
@@ -342,7 +357,8 @@ class Primary:
         self.state.storage.tails.release(group.source, group.committed)
         waiters = group.waiters
         while waiters and waiters[0][0] <= group.committed:
-            self._resolve(waiters.popleft()[1])
+            _, reply = waiters.popleft()
+            self._resolve(reply)
 
     def retract(self, unlogged: Iterable[tuple[int, int]]) -> None:
         """Undo the commits of the last step's writes, given as (shard, version), because the WAL lacks them.
@@ -380,7 +396,8 @@ class Primary:
         """
         leases = self.state.peers.leases
         until = float("inf")
-        changed_with = self.changed_with = {}
+        changed_with: dict[int, int] = {}
+        self.changed_with = changed_with
         for group in self.groups:
             group.until_ms = leases.until_ms(group.members, group.changed)
             until = min(until, group.until_ms)
@@ -450,8 +467,11 @@ class Primary:
             return False
         if self.state.now_ms < self.covered_until_ms:
             return True
-        group_of = self.group_of
-        return all((group := group_of[shard]) is not None and self.is_covered(shard, group) for shard in set(shards))
+        for shard in set(shards):
+            group = self.group_of[shard]
+            if group is None or not self.is_covered(shard, group):
+                return False
+        return True
 
     # --- map changes --------------------------------------------------------------------------------------------------
 
@@ -459,14 +479,18 @@ class Primary:
         """Stop serving `shard`, because a replica with a newer epoch has refused its entries (SAFETY 6)."""
         if shard not in self.active:
             return
-        # Flush first: this step's entries are not in a tail yet, and must be orphaned with the others.
-        self.flush()
-        self.state.storage.orphan_tails((shard,))
+        self._orphan_tail(shard)
         self.state.cache_leases.end_generation()
         self.active.discard(shard)
         self.deactivated.add(shard)
         self.fenced.add(shard)
         self._block({shard})
+
+    def _orphan_tail(self, shard: int) -> None:
+        """Keep the uncommitted entries of `shard` in its tail, whatever its group commits from now on (SAFETY 6)."""
+        # Flush first: this step's entries are not in a tail yet, and must be orphaned with the others.
+        self.flush()
+        self.state.storage.orphan_tails((shard,))
 
     def suspend(self, shards: set[int]) -> None:
         """Stop serving `shards`, whose epoch has changed, and hold their replies until they are activated again."""
@@ -554,18 +578,22 @@ class Primary:
         """Start serving `shard`, which has been reconciled under its current epoch."""
         state = self.state
         entry = state.map.shards[shard]
-        key = tuple(sorted(boot for boot in entry.replicas if boot != state.boot)), tuple(sorted(entry.learners))
-        group = self._open.get(key)
+        backups = tuple(sorted(boot for boot in entry.replicas if boot != state.boot))
+        learners = tuple(sorted(entry.learners))
+        group = self._open.get((backups, learners))
         if group is None or group.joined:
             self._sources -= 1
-            group = self._open[key] = ReplicaGroup(*key, self._sources)
+            group = ReplicaGroup(backups, learners, self._sources)
+            self._open[backups, learners] = group
             self.groups[group] = None
         group.shards.add(shard)
         group.changed = max(group.changed, entry.changed)
         self.group_of[shard] = group
         self.bases[shard] = entry.epoch << wire.COUNTER_BITS
-        # Any time that the manager has sent is later than the end of an earlier cluster, so it need not be accurate.
-        self.counter = self.counter or first_counter(state.clock.estimate(state.now_ms), state.map.version, entry.epoch)
+        if not self.counter:
+            # Any time that the manager has sent is later than the end of an earlier cluster, so it need not be
+            # accurate.
+            self.counter = first_counter(state.clock.estimate(state.now_ms), state.map.version, entry.epoch)
         self.active.add(shard)
         if len(entry.replicas) < state.settings.min_in_sync:
             self._under_replicated.add(shard)
@@ -586,5 +614,9 @@ class Primary:
 
     def group_of_committed(self, shard: int, version: int) -> ReplicaGroup | None:
         """Return the group of `shard` if the shard is active and `version` is committed, and otherwise None."""
-        group = self.group_of[shard] if shard in self.active else None
-        return group if group is not None and version <= self.bases[shard] + group.committed else None
+        if shard not in self.active:
+            return None
+        group = self.group_of[shard]
+        if group is None or version > self.bases[shard] + group.committed:
+            return None
+        return group

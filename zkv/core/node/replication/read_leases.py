@@ -18,6 +18,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final
 
 from zkv.core.node.entries import ABSENT, expires_ms_of, location_of, version_of
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.state import NodeState
@@ -86,8 +87,12 @@ class ReadLeases:
     def on_recall(self, route: Address, token: int) -> None:
         """Give back a primary's leases up to the grant for request `token`, which may still be in flight."""
         self._held.clear()  # including those of other primaries, which the next request renews
-        self._pending = {asked: sent_ms for asked, sent_ms in self._pending.items() if asked > token}
+        self._forget_requests(token)
         self.state.outbox.send(route, ReadReturn(token))
+
+    def _forget_requests(self, token: int) -> None:
+        """Forget the requests up to `token`, so that a grant which a recall has overtaken is ignored."""
+        self._pending = {asked: sent_ms for asked, sent_ms in self._pending.items() if asked > token}
 
     def may_read(self, shard: int) -> bool:
         """Return whether a read lease covers `shard` now. A change of epoch invalidates the lease."""
@@ -116,8 +121,10 @@ class ReadLeases:
             version = version_of(entry)
             expires_ms = expires_ms_of(entry)
             may_read = self.is_in_sync(shard) if stale else self.may_read(shard)
-            is_shown = may_read and location_of(entry) is None and not 0 < expires_ms <= near_ms
-            is_shown = is_shown and (stale or not store.locks.blocks(shard, key, writes=False))
+            is_expiring = 0 < expires_ms <= near_ms
+            is_shown = may_read and location_of(entry) is None and not is_expiring
+            if is_shown and not stale:  # a prepared write may already have been decided (SAFETY 45)
+                is_shown = not store.locks.blocks(shard, key, writes=False)
             if is_shown and self.is_committed(shard, version, first):
                 reply.versions[position] = version
                 reply.entries[position] = entry
@@ -173,12 +180,16 @@ class ReadLeases:
         shards = sorted(shard for group in groups for shard in group.shards if shard in self.primary.active)
         if not shards:
             return
-        lasting_ms = min(group.until_ms for group in groups) - state.now_ms
+        lasting_ms = self._own_leases_left_ms(groups)
         until_ms = state.now_ms + lasting_ms * (1 + state.settings.drift_margin)
         self._granted_until_ms[sender] = max(until_ms, self._granted_until_ms.get(sender, float("-inf")))
         self._tokens[sender] = max(token, self._tokens.get(sender, 0))  # an older request may arrive twice
         epochs = [state.map.shards[shard].epoch for shard in shards]
         state.outbox.send(route, ReadGrant(token, lasting_ms, shards, epochs))
+
+    def _own_leases_left_ms(self, groups: Iterable[ReplicaGroup]) -> float:
+        """Return for how long this node's own leases still cover all of `groups`. No read lease may last longer."""
+        return min(group.until_ms for group in groups) - self.state.now_ms
 
     def has_backup_readers(self, shards: Iterable[int]) -> bool:
         """Return whether a backup may hold a read lease on any of `shards`, which rules out early acknowledgement."""

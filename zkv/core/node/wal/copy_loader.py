@@ -57,11 +57,14 @@ def load_from_wal(
                     return
                 ended = set()
             elif isinstance(record, NodeStarted | ShardsCleared):
-                for shard in record.shards if isinstance(record, ShardsCleared) else wanted:
+                cleared = record.shards if isinstance(record, ShardsCleared) else wanted
+                for shard in cleared:
                     if shard in wanted and state.storage.store.count_in(shard):
                         _start(state, wanted[shard])
-            elif rows := [row for row in _rows(state, record, wanted, read) if row[0] in wanted]:
-                state.storage.load(Entries(*zip(*rows, strict=True)))
+            else:
+                rows = [row for row in _rows(state, record, wanted, read) if row[0] in wanted]
+                if rows:
+                    state.storage.load(Entries(*zip(*rows, strict=True)))
         yield
     if not copies[0].report.is_incomplete:
         raise Malformed(f"segment {copies[0].last} ends before the copy does")
@@ -97,7 +100,10 @@ def _rows(state: NodeState, record: WalRecord, shards: Container[int], read: Rea
                 for shard, _, rows in record.missing
                 for row in rows
             )
-        case SuffixesPart() if picked := [row for row, shard in enumerate(record.shards) if shard in shards]:
+        case SuffixesPart():
+            picked = [row for row, shard in enumerate(record.shards) if shard in shards]
+            if not picked:
+                return ()
             # A suffix lacks its base only if compaction has logged the whole value later (SAFETY 41).
             part, lacking = expand_logged(state, record.pick(picked), read)
             skipped = set(lacking)

@@ -33,13 +33,16 @@ class DiskHealth:
         wal.record_synced(report.synced_appends)
         wal.backfill_bytes = report.backfill_bytes
         wal.write_bytes = report.write_bytes
-        if trouble == FAILED != wal.disk.trouble:
+        if trouble == FAILED and wal.disk.trouble != FAILED:
             state.storage.overflow.forget_locations()
         has_gaps = trouble in NOT_DURABLE
         is_unlisted = self._declare(state, manager_link, report)
         member = state.map.members.get(state.boot)
-        refuses_writes = has_gaps or trouble == PAUSED or (wal.exists and member is not None and not member.disk)
-        holds_commits = trouble == PAUSED or (has_gaps and not (report.is_marked or is_unlisted))
+        is_paused = trouble == PAUSED
+        awaits_listing = wal.exists and member is not None and not member.disk
+        refuses_writes = has_gaps or is_paused or awaits_listing
+        is_disqualified = report.is_marked or is_unlisted
+        holds_commits = is_paused or (has_gaps and not is_disqualified)
         if refuses_writes and not wal.disk.refuses_writes:
             wal.refuses_since_ms = state.now_ms
         is_full = report.is_full or refuses_writes
@@ -56,7 +59,10 @@ class DiskHealth:
             return False
         is_durable = report.trouble not in NOT_DURABLE
         was_excused = self.is_excused and report.is_marked
-        self._was_listed = is_durable and declared and (self._was_listed or member.disk)
+        if not is_durable or not declared:
+            self._was_listed = False
+        elif not self._was_listed:
+            self._was_listed = member.disk
         self.is_excused = report.trouble == PAUSED and self._was_listed and not member.disk
         # Change the declaration only after the map has confirmed the previous one. Otherwise a JOIN that is still in
         # flight could undo what the map shows, which matters unless the directory is marked.

@@ -114,7 +114,11 @@ class WalPort:
         is_adopted = is_restored
         self.state.wal.is_recording = False
         self.state.now_ms = now_ms
-        last, latest = (newest[0], unpack_records(newest[1])[0]) if newest else (0, None)
+        last = 0
+        latest = None
+        if newest:
+            last = newest[0]
+            latest = unpack_records(newest[1])[0]
         if is_incomplete and isinstance(latest, NodeStarted):  # the first segment header may be unreadable
             self._reset(ClusterSettings.from_wire(latest.settings), latest.cluster)
         lowest_bytes = 0  # of the entries, since the last drop of tombstones
@@ -125,9 +129,9 @@ class WalPort:
                         raise Malformed(f"the WAL segments up to number {segment} were written by different nodes")
                     if record.cluster != self.state.map.cluster:
                         # Use the newest settings throughout: older ones may allow more memory than is available.
-                        began = (
-                            latest if isinstance(latest, NodeStarted) and latest.cluster == record.cluster else record
-                        )
+                        began = record
+                        if isinstance(latest, NodeStarted) and latest.cluster == record.cluster:
+                            began = latest
                         self._reset(ClusterSettings.from_wire(began.settings), record.cluster)
                         formers.clear()
                         self.recovered.discarded.clear()

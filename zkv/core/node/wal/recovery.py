@@ -109,7 +109,8 @@ class RecoveredShards:
         if self.is_restored and self.shards:
             settings[RESTORED] = list(self.disk_age)
         if self.originals:
-            settings[COPIED] = [sorted(self.originals), list(self.inherited_age) if self.inherited else None]
+            age = list(self.inherited_age) if self.inherited else None
+            settings[COPIED] = [sorted(self.originals), age]
         return settings
 
     def find_originals(self, starts: Iterable[int], recorded: Any, *, is_new_copy: bool, is_adopted: bool) -> None:
@@ -142,7 +143,8 @@ class RecoveredShards:
             return False
         writers = self.writers_of(shard)
         was_replica = not writers.isdisjoint(self.shards[shard].replicas)
-        return not writers.isdisjoint(entry.replicas if was_replica else (*entry.replicas, *entry.learners))
+        holders = entry.replicas if was_replica else (*entry.replicas, *entry.learners)
+        return not writers.isdisjoint(holders)
 
     def finish_recovery(self, state: NodeState, starts: Sequence[int], *, whole: bool) -> None:
         """Keep the shards that the last known map assigns to earlier boots, and clear the others.
@@ -232,13 +234,17 @@ class RecoveredShards:
             (number, boot)
             for number in changed
             for boot in (*shards[number].replicas, *shards[number].learners)
-            if (boot in self.former_boots or boot in self.originals)
-            and number not in (self.inherited if boot in self.originals else self.shards)
-            and (number, boot) not in self.discarded
+            if self._lacks_copy(number, boot) and (number, boot) not in self.discarded
         ]
         if gone:
             self.discarded.update(gone)
             state.wal.add(CopiesDiscarded(*zip(*gone, strict=True)))
+
+    def _lacks_copy(self, shard: int, boot: int) -> bool:
+        """Return whether `boot` is an earlier boot of this node, whose copy of `shard` has not been recovered."""
+        if boot in self.originals:
+            return shard not in self.inherited
+        return boot in self.former_boots and shard not in self.shards
 
     def on_shard_changed(self, shard: int, entry: Shard, boot: int) -> bool:
         """Handle a shard's new map entry. Return whether the recovered copy must be cleared."""
@@ -275,7 +281,8 @@ class RecoveredShards:
         if self.is_incomplete:
             # Listing a shard a second time, at position 0, marks it as incomplete. Managers of earlier releases use the
             # last position listed, so they also prefer other copies.
-            shards, reached = shards * 2, reached + [0] * len(shards)
+            reached = reached + [0] * len(shards)
+            shards = shards * 2
         formers = sorted(self.own_boots)
         return about._replace(formers=formers, shards=shards, positions=reached, restored=self.is_restored or None)
 
@@ -292,22 +299,27 @@ def read_appends(
     pending: list[PackedRecord] = []
     pending_bytes = 0
     last = (0, 0, b"")
+    pending_segment = 0
     for append in written:
         segment, _, body = append
         packed = wire.unpack(body)
-        is_alone = len(body) >= (MAX_PACKED_BYTES if spills() else MERGED_BYTES) or has_header(packed)
-        if pending and (is_alone or segment != last[0] or len(pending) >= AT_ONCE or pending_bytes >= AT_ONCE_BYTES):
-            yield merge(pending, with_outcomes=last[0] >= newest), last
+        alone_bytes = MAX_PACKED_BYTES if spills() else MERGED_BYTES
+        is_alone = len(body) >= alone_bytes or has_header(packed)
+        may_join = not is_alone and segment == pending_segment
+        is_full = len(pending) >= AT_ONCE or pending_bytes >= AT_ONCE_BYTES
+        if pending and (is_full or not may_join):
+            yield merge(pending, with_outcomes=pending_segment >= newest), last
             pending = []
             pending_bytes = 0
         if is_alone:
             yield merge(packed, with_outcomes=segment >= newest), append
         else:
             pending += packed
-            pending_bytes = pending_bytes + len(body)
+            pending_bytes += len(body)
+            pending_segment = segment
             last = append
     if pending:
-        yield merge(pending, with_outcomes=last[0] >= newest), last
+        yield merge(pending, with_outcomes=pending_segment >= newest), last
 
 
 def expand_logged(state: NodeState, short: SuffixesPart, read: ReadValue) -> tuple[WritesPart, list[int]]:

@@ -92,7 +92,13 @@ def compact(state: NodeState, old: Iterable[EntryRow]) -> None:
                 state.counters["chains compacted"] += 1
     unlogged = state.storage.unlogged
     if unlogged:
-        alive += [row for shard, key, version, _ in old if (row := unlogged.take(shard, key)) and row[1] != version]
+        for shard, key, version, _ in old:
+            row = unlogged.take(shard, key)
+            if row is None:
+                continue
+            _, present_version, *_ = row
+            if present_version != version:
+                alive.append(row)
     _add_entries(state, alive)
 
 
