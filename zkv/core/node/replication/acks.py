@@ -39,7 +39,7 @@ class AckHandler:
                 self.primary.fence(shard)
                 self.takeovers.abandon(shard)
         if stream.acknowledge(received, state.now_ms):
-            self.primary.on_ack(peer)
+            self.primary.commits.on_ack(peer)
             self._retransmit(peer, stream.continue_resend(state.now_ms))
             if stream.waiting:
                 for frame in stream.take_sendable(state.now_ms):

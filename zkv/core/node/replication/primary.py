@@ -2,8 +2,8 @@
 
 This is where a write is acknowledged. An executor passes the write to `write`, and `Admission` passes its reply to
 `reply_after_commit`; the fast path calls both itself. At the end of the step, `flush` sends one batch per group. When
-the last backup acknowledges the batch, `_advance_commit` commits it, and `_send_reply` checks the leases once more and
-sends the reply.
+the last backup acknowledges the batch, `Commits.advance` commits it, and `HeldReplies.send` checks the leases once
+more and sends the reply.
 
 A shard is *active* once `Takeovers` has reconciled it under its current epoch. The primary serves and writes only
 active shards.
@@ -16,12 +16,14 @@ from __future__ import annotations
 from bisect import insort
 from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
-from operator import attrgetter, ge, itemgetter, or_
-from typing import Any, Final
+from operator import attrgetter, itemgetter, or_
+from typing import Final
 
 from zkv.core.columns import is_one_shard, picker
 from zkv.core.epochs import COUNTER_LIMIT, first_counter
+from zkv.core.node.replication.commits import Commits
 from zkv.core.node.replication.groups import ReplicaGroup
+from zkv.core.node.replication.held_replies import HeldReplies
 from zkv.core.node.replication.joined_steps import join_steps
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.sizes import size_of_all
@@ -43,7 +45,6 @@ REPLIES_LIMIT: Final = 16_384
 """Maximum number of replies that wait for a commit. Further requests are refused as BUSY."""
 FLUSH_BYTES: Final = 4 * 1024 * 1024
 """Batches are flushed within a step after this many request bytes, so that no batch is too large for the queues."""
-_ACKED: Final = attrgetter("acked")
 _COUNTER: Final = itemgetter(0)
 _FULL: Final = attrgetter("full")
 
@@ -81,63 +82,39 @@ class Primary:
         """The time until which leases cover all groups. It reduces the lease check to one comparison in most cases."""
         self.changed_with: dict[int, int] = {}
         """Peer -> the map version that its grant must have in order to cover all of its groups."""
-        self.waiting: dict[PendingReply, None] = {}
-        """Replies that wait for a commit or an activation. The dict serves as an ordered set."""
-        self.unleased: dict[PendingReply, None] = {}
-        """Replies that are committed but wait for a lease or for enough in-sync replicas."""
         self._under_replicated: set[int] = set()
         """Active shards with fewer than `min_in_sync` replicas. Writes to them are neither accepted nor
         acknowledged.
         """
         self.unflushed_bytes = 0
         """The size of the requests, and of the values that they have read, since `flush_if_large` last flushed."""
-        self._uncommitted_groups = 0
-        """Number of groups with uncommitted batches."""
         self._dirty: dict[ReplicaGroup, None] = {}
         """The groups that have parts for the next `flush`."""
-        self._deferred: list[tuple[int, int]] = []
-        """(peer, sequence number) of the batches that streams may count as committed once the new map is installed."""
-        self.is_held = False
-        """Whether a commit waits for this node's own WAL."""
         self._sources = 0
         """The `ReplicaGroup.source` of the newest group. It counts down from 0."""
+        self.replies = HeldReplies(state, self)
+        self.commits = Commits(state, self.groups, self.fenced, self.replies)
 
     # --- replies ---------------------------------------------------------------------------------------------------
 
     @property
     def has_uncommitted(self) -> bool:
         """Whether any group has uncommitted changes."""
-        return bool(self._uncommitted_groups or self._dirty)
+        return bool(self.commits.uncommitted_groups or self._dirty)
 
     def reply_after_commit(self, reply: PendingReply, waits: dict[ReplicaGroup, int]) -> None:
         """Send `reply` once each group in `waits` has committed up to its counter, or at once if `waits` is empty."""
         if not waits:
-            self._send_reply(reply)
+            self.replies.send(reply)
             return
         reply.pending = len(waits)
-        self.waiting[reply] = None
+        self.replies.waiting[reply] = None
         if reply.values is not None or reply.entries is not None:
             self.state.counters["held reads"] += 1
         for group, counter in waits.items():
             # Keep counter order, so that commits pop from the head. A read may need a lower counter than earlier
             # replies.
             insort(group.waiters, (counter, reply), key=_COUNTER)
-
-    def _send_reply(self, reply: PendingReply) -> None:
-        """Send a reply whose versions are all committed, or hold it if its leases or epochs have lapsed (SAFETY 5)."""
-        self.waiting.pop(reply, None)
-        if reply.statuses is None:
-            answered = reply.distinct_shards or reply.shards
-        else:
-            answered = reply.result_shards()
-        may_send = self.covers(answered)
-        if may_send and reply.writes:  # a shard may have lost replicas since the write was executed (SAFETY 27)
-            may_send = not self.is_under_replicated(answered)
-        if may_send:
-            self.unleased.pop(reply, None)
-            self.state.outbox.send_reply(reply)
-        else:
-            self.unleased[reply] = None
 
     # --- replication -----------------------------------------------------------------------------------------------
 
@@ -292,7 +269,7 @@ class Primary:
                 parts = group.parts
             packed = packed_parts(parts)
             if not group.pending:
-                self._uncommitted_groups += 1
+                self.commits.uncommitted_groups += 1
             seqs = tuple([state.peers.send_batch(peer, packed) for peer in group.receivers])
             group.pending.append((self.counter, seqs))
             if group.suffixes:
@@ -305,7 +282,7 @@ class Primary:
                     state.peers.outgoing[peer].record_notice()
             group.parts = []
             if not group.members:
-                self._advance_commit(group)  # a sole replica commits immediately
+                self.commits.advance(group)  # a sole replica commits immediately
         self._dirty.clear()
 
     def _record_omitted(self, group: ReplicaGroup) -> None:
@@ -319,47 +296,6 @@ class Primary:
         for peer in group.receivers:
             self.state.peers.outgoing[peer].record_omitted(size)
 
-    def on_ack(self, peer: int) -> None:
-        """Commit the batches that were waiting only for the acknowledgement just received from `peer`."""
-        for group in list(self.groups):
-            if group.pending and peer in group.members:
-                self._advance_commit(group)
-
-    def _advance_commit(self, group: ReplicaGroup) -> None:
-        """Commit, in order, the batches that every required member has acknowledged, and reply (SAFETY 5, 8)."""
-        if self.state.wal.disk.holds_commits:
-            self.is_held = True
-            return
-        outgoing = self.state.peers.outgoing
-        pending = group.pending
-        streams = [outgoing[peer] for peer in group.receivers]
-        required = group.required
-        needed = streams if required is None else [streams[index] for index in required]
-        moved = False
-        while pending:
-            counter, seqs = pending[0]
-            needed_seqs = seqs if required is None else [seqs[at] for at in required]
-            if needed and not self._acked_by_all(needed, needed_seqs):
-                break
-            pending.popleft()
-            moved = True
-            group.committed = max(group.committed, counter)
-            group.committed_seqs = seqs
-            for peer, stream, seq in zip(group.receivers, streams, seqs, strict=True):
-                if self.fenced:
-                    self.defer(((peer, seq),))
-                else:
-                    stream.settle(seq)
-        if not moved:
-            return
-        if not pending:
-            self._uncommitted_groups -= 1
-        self.state.storage.tails.release(group.source, group.committed)
-        waiters = group.waiters
-        while waiters and waiters[0][0] <= group.committed:
-            _, reply = waiters.popleft()
-            self._resolve(reply)
-
     def retract(self, unlogged: Iterable[tuple[int, int]]) -> None:
         """Undo the commits of the last step's writes, given as (shard, version), because the WAL lacks them.
 
@@ -371,22 +307,6 @@ class Primary:
                 group.committed = version - self.bases[shard] - 1
                 self._dirty[group] = None
         self.flush()
-
-    def resume_commits(self) -> None:
-        """Commit what has waited only for this node's WAL, if that wait is over."""
-        self.is_held = False
-        for group in list(self.groups):
-            if group.pending:
-                self._advance_commit(group)
-
-    def _acked_by_all(self, streams: Sequence[Any], seqs: Sequence[int]) -> bool:
-        return all(map(ge, map(_ACKED, streams), seqs))
-
-    def _resolve(self, reply: PendingReply) -> None:
-        """Record that `reply` no longer waits for one of its groups, and send it if it waits for nothing else."""
-        reply.pending -= 1
-        if not reply.pending and not reply.blocked:
-            self._send_reply(reply)
 
     # --- leases ----------------------------------------------------------------------------------------------------
 
@@ -404,11 +324,7 @@ class Primary:
             for peer in group.receivers:
                 changed_with[peer] = max(group.changed, changed_with.get(peer, 0))
         self.covered_until_ms = until
-        for reply in list(self.unleased):
-            if self.state.now_ms > reply.deadline_ms:
-                del self.unleased[reply]  # the client has timed out and reported an unknown outcome
-            else:
-                self._send_reply(reply)
+        self.replies.retry_unleased()
 
     @property
     def thin_shards(self) -> int:
@@ -484,7 +400,7 @@ class Primary:
         self.active.discard(shard)
         self.deactivated.add(shard)
         self.fenced.add(shard)
-        self._block({shard})
+        self.replies.block({shard})
 
     def _orphan_tail(self, shard: int) -> None:
         """Keep the uncommitted entries of `shard` in its tail, whatever its group commits from now on (SAFETY 6)."""
@@ -495,7 +411,7 @@ class Primary:
     def suspend(self, shards: set[int]) -> None:
         """Stop serving `shards`, whose epoch has changed, and hold their replies until they are activated again."""
         self._remove_shards(shards)
-        self._block(shards)
+        self.replies.block(shards)
 
     def demote(self, shards: set[int]) -> None:
         """Give up `shards`, because this node is no longer their primary."""
@@ -503,20 +419,7 @@ class Primary:
         self.open_flushes.close_shards(shards)
         for shard in shards:
             self.term_start.pop(shard, None)
-        for reply in [*self.waiting, *self.unleased]:
-            if not shards.isdisjoint(reply.shards):
-                self.state.counters["held replies demoted"] += 1
-                reply.demote(shards)
-                if not reply.pending and not reply.blocked:
-                    self._send_reply(reply)
-
-    def _block(self, shards: set[int]) -> None:
-        for reply in [*self.waiting, *self.unleased]:
-            touched = shards.intersection(reply.result_shards())
-            if touched:
-                reply.blocked |= touched
-                self.unleased.pop(reply, None)
-                self.waiting[reply] = None
+        self.replies.demote(shards)
 
     def _remove_shards(self, shards: set[int]) -> None:
         """Remove `shards` from their groups.
@@ -542,37 +445,12 @@ class Primary:
         if not self.groups:
             self.counter = 0  # later versions will have higher epochs
 
-    def defer(self, settled: Iterable[tuple[int, int]]) -> None:
-        """Count these (peer, sequence number) batches as committed only once outgoing frames carry the new map
-        version.
-        """
-        self._deferred.extend(settled)
-
     def _dissolve(self, group: ReplicaGroup) -> None:
         self.groups.pop(group, None)
         key = group.backups, group.learners
         if self._open.get(key) is group:
             del self._open[key]
-        if group.pending:
-            self._uncommitted_groups -= 1
-        for _, seqs in group.pending:
-            # Receivers must orphan these entries first, which they do when a header shows them the new map version.
-            self.defer(zip(group.receivers, seqs, strict=True))
-        group.pending.clear()
-        waiters = list(group.waiters)
-        group.waiters = type(group.waiters)()
-        for _, reply in waiters:
-            self._resolve(reply)
-
-    def settle_deferred(self) -> None:
-        """Advance the streams' commit points past the deferred batches, now that frames carry the new map version."""
-        if self.fenced:
-            return
-        for peer, seq in self._deferred:
-            stream = self.state.peers.outgoing.get(peer)
-            if stream is not None:
-                stream.settle(seq)
-        self._deferred.clear()
+        self.commits.abandon(group)
 
     def activate(self, shard: int, term_start: int) -> None:
         """Start serving `shard`, which has been reconciled under its current epoch."""
@@ -604,13 +482,6 @@ class Primary:
         """Require the acknowledgements and grants of `learner` from now on (SAFETY 5, 11)."""
         group.join(learner)
         self.refresh_leases()
-
-    def unblock(self, shards: set[int]) -> None:
-        """Send the replies that were waiting for the activation of `shards`."""
-        for reply in [reply for reply in self.waiting if reply.blocked]:
-            reply.blocked -= shards
-            if not reply.blocked and not reply.pending:
-                self._send_reply(reply)
 
     def group_of_committed(self, shard: int, version: int) -> ReplicaGroup | None:
         """Return the group of `shard` if the shard is active and `version` is committed, and otherwise None."""

@@ -310,7 +310,7 @@ class Takeovers:
         state.peers.leases.renew_soon(max(state.map.shards[shard].changed for shard in shards))
         state.storage.prune_tails()
         primary.refresh_leases()
-        primary.unblock(set(shards))
+        primary.replies.unblock(set(shards))
 
     def announce(self) -> None:
         """Send the new commit positions to the replicas, in their streams, and report activations to the manager."""

@@ -1,0 +1,117 @@
+"""Advance the commit points of a primary's groups and of its streams (SAFETY 5, 8, 17).
+
+A group commits its batches in order, each once all required receivers have acknowledged it. The commit point of a
+stream tells its receiver which tails it may release. While a shard is fenced, or after a group is dissolved, the
+streams' commit points are *deferred* until frames carry the new map version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from operator import attrgetter, ge
+from typing import Any, Final
+
+from zkv.core.node.replication.groups import ReplicaGroup
+from zkv.core.node.replication.held_replies import HeldReplies
+from zkv.core.node.state import NodeState
+
+_ACKED: Final = attrgetter("acked")
+
+
+class Commits:
+    """Commits the batches that one primary has sent, and releases the replies that wait for them."""
+
+    def __init__(
+        self, state: NodeState, groups: Collection[ReplicaGroup], fenced: Collection[int], replies: HeldReplies
+    ) -> None:
+        """`groups` and `fenced` belong to the `Primary`, which must change them in place."""
+        self.state = state
+        self._groups = groups
+        self._fenced = fenced
+        self._replies = replies
+        self.uncommitted_groups = 0
+        """Number of groups with uncommitted batches. `Primary.flush` counts a group when it sends the first."""
+        self._deferred: list[tuple[int, int]] = []
+        """(peer, sequence number) of the batches that streams may count as committed once the new map is installed."""
+        self.is_held = False
+        """Whether a commit waits for this node's own WAL."""
+
+    def on_ack(self, peer: int) -> None:
+        """Commit the batches that were waiting only for the acknowledgement just received from `peer`."""
+        for group in list(self._groups):
+            if group.pending and peer in group.members:
+                self.advance(group)
+
+    def advance(self, group: ReplicaGroup) -> None:
+        """Commit, in order, the batches that every required member has acknowledged, and reply (SAFETY 5, 8)."""
+        if self.state.wal.disk.holds_commits:
+            self.is_held = True
+            return
+        outgoing = self.state.peers.outgoing
+        pending = group.pending
+        streams = [outgoing[peer] for peer in group.receivers]
+        required = group.required
+        needed = streams if required is None else [streams[index] for index in required]
+        moved = False
+        while pending:
+            counter, seqs = pending[0]
+            needed_seqs = seqs if required is None else [seqs[at] for at in required]
+            if needed and not self._acked_by_all(needed, needed_seqs):
+                break
+            pending.popleft()
+            moved = True
+            group.committed = max(group.committed, counter)
+            group.committed_seqs = seqs
+            for peer, stream, seq in zip(group.receivers, streams, seqs, strict=True):
+                if self._fenced:
+                    self._defer(((peer, seq),))
+                else:
+                    stream.settle(seq)
+        if not moved:
+            return
+        if not pending:
+            self.uncommitted_groups -= 1
+        self.state.storage.tails.release(group.source, group.committed)
+        waiters = group.waiters
+        while waiters and waiters[0][0] <= group.committed:
+            _, reply = waiters.popleft()
+            self._replies.resolve(reply)
+
+    def resume(self) -> None:
+        """Commit what has waited only for this node's WAL, if that wait is over."""
+        self.is_held = False
+        for group in list(self._groups):
+            if group.pending:
+                self.advance(group)
+
+    def _acked_by_all(self, streams: Sequence[Any], seqs: Sequence[int]) -> bool:
+        return all(map(ge, map(_ACKED, streams), seqs))
+
+    def abandon(self, group: ReplicaGroup) -> None:
+        """Stop waiting for the acknowledgements of a group that is dissolved."""
+        if group.pending:
+            self.uncommitted_groups -= 1
+        for _, seqs in group.pending:
+            # Receivers must orphan these entries first, which they do when a header shows them the new map version.
+            self._defer(zip(group.receivers, seqs, strict=True))
+        group.pending.clear()
+        waiters = list(group.waiters)
+        group.waiters = type(group.waiters)()
+        for _, reply in waiters:
+            self._replies.resolve(reply)
+
+    def _defer(self, settled: Iterable[tuple[int, int]]) -> None:
+        """Count these (peer, sequence number) batches as committed only once outgoing frames carry the new map
+        version.
+        """
+        self._deferred.extend(settled)
+
+    def settle_deferred(self) -> None:
+        """Advance the streams' commit points past the deferred batches, now that frames carry the new map version."""
+        if self._fenced:
+            return
+        for peer, seq in self._deferred:
+            stream = self.state.peers.outgoing.get(peer)
+            if stream is not None:
+                stream.settle(seq)
+        self._deferred.clear()

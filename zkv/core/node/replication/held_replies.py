@@ -1,0 +1,90 @@
+"""Hold the replies of a primary until they may be sent (SAFETY 5, 11, 27).
+
+A reply waits first for the commits of its groups, and for the activation of any shard whose epoch has changed
+meanwhile. It is then sent if its shards are still covered by leases, and otherwise waits for the next grant.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Protocol
+
+from zkv.core.node.requests.replies import PendingReply
+from zkv.core.node.state import NodeState
+
+
+class ServedShards(Protocol):
+    """The checks of the `Primary` that a reply must pass when it is sent."""
+
+    def covers(self, shards: Collection[int]) -> bool:
+        """Return whether all of `shards` are active and covered by leases now."""
+
+    def is_under_replicated(self, shards: Iterable[int]) -> bool:
+        """Return whether any of `shards` has too few in-sync replicas to accept a write."""
+
+
+class HeldReplies:
+    """The replies that one primary has not sent yet."""
+
+    def __init__(self, state: NodeState, served: ServedShards) -> None:
+        self.state = state
+        self._served = served
+        self.waiting: dict[PendingReply, None] = {}
+        """Replies that wait for a commit or an activation. The dict serves as an ordered set."""
+        self.unleased: dict[PendingReply, None] = {}
+        """Replies that are committed but wait for a lease or for enough in-sync replicas."""
+
+    def send(self, reply: PendingReply) -> None:
+        """Send a reply whose versions are all committed, or hold it if its leases or epochs have lapsed (SAFETY 5)."""
+        self.waiting.pop(reply, None)
+        if reply.statuses is None:
+            answered = reply.distinct_shards or reply.shards
+        else:
+            answered = reply.result_shards()
+        may_send = self._served.covers(answered)
+        if may_send and reply.writes:  # a shard may have lost replicas since the write was executed (SAFETY 27)
+            may_send = not self._served.is_under_replicated(answered)
+        if may_send:
+            self.unleased.pop(reply, None)
+            self.state.outbox.send_reply(reply)
+        else:
+            self.unleased[reply] = None
+
+    def resolve(self, reply: PendingReply) -> None:
+        """Record that `reply` no longer waits for one of its groups, and send it if it waits for nothing else."""
+        reply.pending -= 1
+        if not reply.pending and not reply.blocked:
+            self.send(reply)
+
+    def retry_unleased(self) -> None:
+        """Send the replies that have waited for a lease, if they have it now."""
+        for reply in list(self.unleased):
+            if self.state.now_ms > reply.deadline_ms:
+                del self.unleased[reply]  # the client has timed out and reported an unknown outcome
+            else:
+                self.send(reply)
+
+    def block(self, shards: set[int]) -> None:
+        """Hold the replies with results from `shards` until these are activated again."""
+        for reply in [*self.waiting, *self.unleased]:
+            touched = shards.intersection(reply.result_shards())
+            if touched:
+                reply.blocked |= touched
+                self.unleased.pop(reply, None)
+                self.waiting[reply] = None
+
+    def unblock(self, shards: set[int]) -> None:
+        """Send the replies that were waiting for the activation of `shards`."""
+        for reply in [reply for reply in self.waiting if reply.blocked]:
+            reply.blocked -= shards
+            if not reply.blocked and not reply.pending:
+                self.send(reply)
+
+    def demote(self, shards: set[int]) -> None:
+        """Withdraw the results from `shards`, because this node is no longer their primary."""
+        for reply in [*self.waiting, *self.unleased]:
+            if not shards.isdisjoint(reply.shards):
+                self.state.counters["held replies demoted"] += 1
+                reply.demote(shards)
+                if not reply.pending and not reply.blocked:
+                    self.send(reply)
