@@ -5,7 +5,7 @@ import pytest
 from tests.scenario.recovery.test_stale_copies import Cluster
 from zkv.core import features, operations
 from zkv.core.node.entries import is_tombstone, unpack_entry
-from zkv.core.node.replication import backfill, catch_up, difference
+from zkv.core.node.replication import backfill_batches, catch_up, difference
 from zkv.core.protocol import wire
 
 KEYS = [f"user{number}" for number in range(300)]
@@ -66,7 +66,7 @@ class Pair(Cluster):
 def small_pages(monkeypatch):
     monkeypatch.setattr(catch_up, "OFFERED_ENTRIES", 16)
     monkeypatch.setattr(difference, "BUCKET_ENTRIES", 16)
-    monkeypatch.setattr(backfill, "CHUNK_ENTRIES", 2)
+    monkeypatch.setattr(backfill_batches, "CHUNK_ENTRIES", 2)
 
 
 @pytest.mark.parametrize("length", [1, 40_000])

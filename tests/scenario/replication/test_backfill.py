@@ -9,13 +9,13 @@ import pytest
 from tests.scenario.harness import S2, S3, Bench, S, T, apply_event, enable_wal
 from zkv.core.node.events import DiskReport
 from zkv.core.node.peers import flow_control
-from zkv.core.node.replication import backfill
+from zkv.core.node.replication import backfill, backfill_batches
 
 
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use one entry per chunk and one chunk in flight, so that a test can intervene during a backfill."""
-    monkeypatch.setattr(backfill, "CHUNK_ENTRIES", 1)
+    monkeypatch.setattr(backfill_batches, "CHUNK_ENTRIES", 1)
     monkeypatch.setattr(backfill, "WINDOW_CHUNKS", 1)
 
 
@@ -345,8 +345,8 @@ def bench_with_much(**settings: Any) -> Bench:
 
 @pytest.fixture
 def usual_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backfill, "CHUNK_ENTRIES", 512)
-    monkeypatch.setattr(backfill, "CHUNK_BYTES", 64 * 1024)
+    monkeypatch.setattr(backfill_batches, "CHUNK_ENTRIES", 512)
+    monkeypatch.setattr(backfill_batches, "CHUNK_BYTES", 64 * 1024)
     monkeypatch.setattr(backfill, "WINDOW_CHUNKS", 4)
 
 

@@ -1,7 +1,7 @@
 """A backfill passes over keys that were removed after it had listed them, a limited number in each step."""
 
 from tests.scenario.harness import Bench
-from zkv.core.node.replication import backfill
+from zkv.core.node.replication import backfill, backfill_batches
 from zkv.core.shardmap import shard_of
 
 KEYS = [f"k{number}" for number in range(200) if shard_of(f"k{number}", 2) == 0]
@@ -9,8 +9,8 @@ KEYS = [f"k{number}" for number in range(200) if shard_of(f"k{number}", 2) == 0]
 
 def start_backfill(monkeypatch):
     """Return a cluster whose backfill has listed the keys, and the fault that stops it. Only the last key stays."""
-    for name, value in (("CHUNK_ENTRIES", 2), ("WINDOW_CHUNKS", 1)):
-        monkeypatch.setattr(backfill, name, value)
+    monkeypatch.setattr(backfill_batches, "CHUNK_ENTRIES", 2)
+    monkeypatch.setattr(backfill, "WINDOW_CHUNKS", 1)
     bench = Bench(s="PB", t="PB", others="L")
     bench.put("P", KEYS, ["v"] * len(KEYS), ttls=[100] * (len(KEYS) - 1) + [0])
     acks = bench.hold("L", "P", "ACK")

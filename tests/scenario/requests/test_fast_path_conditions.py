@@ -84,7 +84,7 @@ CASES = {
         "covered_until_ms": GET | {".primary.covered_until_ms": 0.0},
         "routed_by": {".primary.newest_term_start": 2},
         "active": {".primary.active": set()},
-        "REPLIES_LIMIT": {".primary.waiting": dict.fromkeys(range(admission.REPLIES_LIMIT))},
+        "REPLIES_LIMIT": {".primary.replies.waiting": dict.fromkeys(range(admission.REPLIES_LIMIT))},
         "is_under_replicated": {".primary._under_replicated": {0}},
         "uses_clock": {"ttls": wire.pack_u64([5]), ".state.cluster_ms": 0},
     },

@@ -524,5 +524,5 @@ class FastPath:
             return False
         self.manager_link.record_peer_reply(peer, self.state.now_ms)
         if stream.acknowledge(received, self.state.now_ms):
-            self.primary.on_ack(peer)
+            self.primary.commits.on_ack(peer)
         return True

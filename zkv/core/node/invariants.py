@@ -47,5 +47,5 @@ def check_node(node: Node) -> None:
         assert stream.acked <= stream.last_seq and stream.committed <= stream.last_seq
     assert node.work_queue.is_paused == bool(state.storage.debts.overdue), "a node pauses exactly for overdue cleanup"
     assert not node.work_queue.is_paused or state.timer.is_due(state.now_ms), "a paused node runs no cleanup"
-    for reply in primary.waiting:
+    for reply in primary.replies.waiting:
         assert reply.pending or reply.blocked, "a held reply waits for neither a commit nor an activation"

@@ -97,7 +97,7 @@ class MapInstaller:
         self._change_roles(old, new, changed)
         self.takeovers.skip_dead_members()
         self.watches.on_map_changed()
-        self.primary.settle_deferred()
+        self.primary.commits.settle_deferred()
         state.peers.leases.on_map_installed(new.version)
         self.primary.refresh_leases()
         self._change_peers(old, new, changed)

@@ -23,7 +23,7 @@ from zkv.core.node.execution import collection_executor, drafts, parts, resolver
 from zkv.core.node.measurements import outlier_survey
 from zkv.core.node.memory import expiration, garbage, memory_limit, tombstone_gc
 from zkv.core.node.peers import cache_notices, streams
-from zkv.core.node.replication import backfill, catch_up, primary, read_leases
+from zkv.core.node.replication import backfill, backfill_batches, catch_up, primary, read_leases
 from zkv.core.node.requests import fair_queue
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES
 from zkv.core.node.serving import cache_grants, scan
@@ -68,7 +68,7 @@ def random_limits(rng: random.Random) -> Iterator[None]:
         (watch, "REPLY_EVENTS", rng.choice((100, 4096))),
         (sessions, "RESULTS_BYTES", rng.choice((100, 2**20, 2**20))),
         (map_sync, "STASH_LIMIT", rng.choice((2, 1024))),
-        (backfill, "CHUNK_ENTRIES", rng.choice((1, 2, 512))),
+        (backfill_batches, "CHUNK_ENTRIES", rng.choice((1, 2, 512))),
         (backfill, "WINDOW_CHUNKS", rng.choice((1, 4))),
         (scheduler, "REBALANCE_TICKS", rng.choice((1, 3))),
         (idle_mode, "IDLE_AFTER_MS", rng.choice((50.0, 50.0, 2000.0))),

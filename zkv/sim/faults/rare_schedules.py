@@ -13,7 +13,7 @@ from typing import Final, Protocol
 from zkv.core import operations
 from zkv.core.client import sending
 from zkv.core.node.peers import streams
-from zkv.core.node.replication import backfill
+from zkv.core.node.replication import backfill, backfill_batches
 from zkv.core.protocol import wire
 from zkv.core.shardmap import DOWN
 from zkv.sim.cluster import SimCluster
@@ -72,7 +72,8 @@ def _slow_backfills(run: Run) -> None:
     """
     sim = run.sim
     rng = run.rng
-    vars(backfill).update(CHUNK_ENTRIES=1, WINDOW_CHUNKS=4)
+    vars(backfill_batches).update(CHUNK_ENTRIES=1)
+    vars(backfill).update(WINDOW_CHUNKS=4)
     sim.network.latency_ms = 2.0, 5.0
     sim.set_reconfig_rates(0.0, 0.0, 0.03)
     run.workload.pause_ms = 5.0

@@ -20,13 +20,13 @@ from zkv.core.manager.membership.roster import Roster
 from zkv.core.manager.shards import reconfigure, scheduler
 from zkv.core.mapsync.follower import Follower, MapUpdate
 from zkv.core.node.peers.peers import Peers
-from zkv.core.node.replication.primary import Primary
+from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.read_leases import ReadLeases
 from zkv.core.node.replication.takeover import Takeovers
 from zkv.core.node.serving.executor import Executor
 from zkv.core.node.serving.handlers.multi_shard_scans import MultiScanHandler, MultiScanReply
 from zkv.core.node.serving.scan import ShardScan
-from zkv.core.node.storage.sessions import BatchRecord
+from zkv.core.node.storage.sessions import BatchRecord, SessionPart
 from zkv.core.node.storage.timing_wheel import TimingWheel
 from zkv.core.node.storage.watch_history import History
 from zkv.core.protocol import wire
@@ -81,9 +81,7 @@ def read_lease_outlasts_primary_lease(patch: Patch) -> None:
     P and B are partitioned from N and M. P grants B a read lease just before its own lease expires. N waits only for
     P's lease and then accepts a write, while B still returns the old value.
     """
-    patch.edit(
-        ReadLeases, "grant", "min(group.until_ms for group in groups) - state.now_ms", "float(state.settings.lease_ms)"
-    )
+    patch.set(ReadLeases, "_own_leases_left_ms", lambda self, groups: float(self.state.settings.lease_ms))
 
 
 @blind_mutation
@@ -286,7 +284,7 @@ def shard_added_to_backfilled_group(patch: Patch) -> None:
     P has reported the backfill of s to L. Before the manager promotes L, P activates t with the same backups and
     learner. The group counts as reported, so t is never reported and stays under-replicated.
     """
-    patch.edit(Primary, "activate", "group is None or group.joined", "group is None")
+    patch.set(ReplicaGroup, "joined", property(lambda self: False))
 
 
 @blind_mutation
@@ -296,7 +294,7 @@ def leaving_shard_drops_other_session_records(patch: Patch) -> None:
     A client increments keys of s and t in one request to P. The reply is lost, and s moves away. P is still the primary
     of t but does not recognise the retry, and increments the key of t again.
     """
-    patch.edit(BatchRecord, "forget", "[row for row in part.rows() if row[1] not in shards]", "[]")
+    patch.set(SessionPart, "rows_outside", lambda self, shards: [])
 
 
 @blind_mutation
@@ -306,7 +304,7 @@ def grant_accepted_after_lease_recall(patch: Patch) -> None:
     P grants B a read lease and then recalls it for an early acknowledgement. The recall overtakes the grant, and B
     accepts the grant afterwards. P acknowledges a write before B has it, and B returns the old value.
     """
-    patch.edit(ReadLeases, "on_recall", " if asked > token", "")
+    patch.set(ReadLeases, "_forget_requests", lambda self, token: None)
 
 
 @blind_mutation

@@ -15,7 +15,8 @@ from zkv.core.node.fast_path import FastPath
 from zkv.core.node.memory.evictor import Evictor
 from zkv.core.node.memory.expiration import Expiration
 from zkv.core.node.peers.cache_notices import CacheNotices
-from zkv.core.node.replication.backfill import Backfill, Backfills
+from zkv.core.node.replication.backfill import Backfills
+from zkv.core.node.replication.backfill_progress import Backfill
 from zkv.core.node.replication.takeover import Takeovers
 from zkv.core.node.serving import dispatcher
 from zkv.core.node.serving.cache_grants import CacheGrants

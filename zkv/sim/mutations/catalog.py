@@ -36,7 +36,7 @@ from zkv.core.manager.state.election import Election
 from zkv.core.manager.state.leadership import Leadership
 from zkv.core.node import abandoned_timeline, map_installer
 from zkv.core.node.cluster_clock import ClusterClock as NodeClock
-from zkv.core.node.entries import is_live
+from zkv.core.node.entries import is_live, pack_entry
 from zkv.core.node.execution.order import RequestOrder
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.frames.from_peers import PeerFrames
@@ -48,10 +48,14 @@ from zkv.core.node.memory.tombstone_gc import TombstoneCollector
 from zkv.core.node.node import Node
 from zkv.core.node.peers.leases import LeaseGrants, Leases
 from zkv.core.node.peers.streams import InStream, OutStream
-from zkv.core.node.replication.backfill import Backfill, Backfills
+from zkv.core.node.replication.backfill import Backfills
+from zkv.core.node.replication.backfill_batches import BatchBuilder
+from zkv.core.node.replication.backfill_progress import Backfill
 from zkv.core.node.replication.backup import Backup
 from zkv.core.node.replication.catch_up import CatchUp
+from zkv.core.node.replication.commits import Commits
 from zkv.core.node.replication.groups import ReplicaGroup
+from zkv.core.node.replication.held_replies import HeldReplies
 from zkv.core.node.replication.lease_renewal import LeaseRenewal
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.replication.read_leases import ReadLeases
@@ -62,6 +66,7 @@ from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.deduplication import Deduplicator
 from zkv.core.node.serving.executor import Executor
 from zkv.core.node.serving.scan import ShardScan
+from zkv.core.node.storage import store as store_module
 from zkv.core.node.storage import wal_records
 from zkv.core.node.storage.sessions import Session, Sessions
 from zkv.core.node.storage.storage import Storage
@@ -122,6 +127,29 @@ def mutated(name: str) -> Iterator[None]:
         patch.undo()
 
 
+@contextmanager
+def _overridden(instance: object, name: str, stand_in: object) -> Iterator[None]:
+    """Hide an attribute behind `stand_in` during a `with` block. If the block assigns another value, that one stays."""
+    hidden = getattr(instance, name)
+    setattr(instance, name, stand_in)
+    try:
+        yield
+    finally:
+        if getattr(instance, name) is stand_in:
+            setattr(instance, name, hidden)
+
+
+def _forget_newest_batch(patch: Patch, method: str, seq_name: str) -> None:
+    """Make a method of `OutStream` run as if no batch had been sent on one of the two connections."""
+    original = patch.set(OutStream, method, None)
+
+    def forgetful(self: OutStream, *arguments: Any) -> Any:
+        with _overridden(self, seq_name, 0):
+            return original(self, *arguments)
+
+    patch.set(OutStream, method, forgetful)
+
+
 @mutation
 def rule_01_learners_promoted_before_backfill(patch: Patch) -> None:
     """The manager promotes learners to in-sync replicas before their backfill is reported complete."""
@@ -149,7 +177,7 @@ def rule_02_earlier_boots_accepted(patch: Patch) -> None:
 @mutation
 def rule_03_stale_epochs_accepted(patch: Patch) -> None:
     """A backup accepts entries whose epoch is older than the one that it knows."""
-    patch.edit(Backup, "_filter_by_epoch", "self._is_current_primary(sender, shard, wire.epoch_of(version))", "True")
+    patch.set(Backup, "_filter_by_epoch", lambda self, stream, sender, seq, shards, versions: list(range(len(shards))))
 
 
 @mutation
@@ -161,7 +189,11 @@ def rule_04_newer_maps_not_pulled(patch: Patch) -> None:
 @mutation
 def rule_05_commit_on_one_ack(patch: Patch) -> None:
     """A primary commits a write as soon as one backup has acknowledged it."""
-    patch.edit(Primary, "_acked_by_all", "return all(", "return any(")
+
+    def acked_by_any(self: Commits, streams: list[OutStream], seqs: list[int]) -> bool:
+        return any(stream.acked >= seq for stream, seq in zip(streams, seqs, strict=True))
+
+    patch.set(Commits, "_acked_by_all", acked_by_any)
 
 
 @mutation
@@ -173,7 +205,7 @@ def rule_06_refusal_not_counted(patch: Patch) -> None:
 @mutation
 def rule_06_unsent_entries_not_orphaned(patch: Patch) -> None:
     """After a refusal, a primary orphans the entries that it has sent, but not those of the current step."""
-    patch.edit(Primary, "fence", "self.flush()", "pass")
+    patch.set(Primary, "_orphan_tail", lambda self, shard: self.state.storage.orphan_tails((shard,)))
 
 
 @mutation
@@ -203,19 +235,21 @@ def rule_08_multi_shard_scans_before_commit(patch: Patch) -> None:
 @mutation
 def rule_10_tombstones_dropped_early(patch: Patch) -> None:
     """A primary drops an old tombstone although the delete is not committed."""
-    patch.edit(TombstoneCollector, "_may_drop", "group_of_committed(shard, version)", "group_of_committed(shard, 0)")
+    original = patch.set(TombstoneCollector, "_is_committed_at_primary", None)
+    patch.set(TombstoneCollector, "_is_committed_at_primary", lambda self, shard, version: original(self, shard, 0))
 
 
 @mutation
 def rule_10_backups_drop_uncommitted_tombstones(patch: Patch) -> None:
     """A backup drops an old tombstone although it does not know the delete to be committed."""
-    patch.edit(TombstoneCollector, "_may_drop", "is_committed(shard, version,", "is_committed(shard, 0,")
+    original = patch.set(TombstoneCollector, "_is_committed_at_backup", None)
+    patch.set(TombstoneCollector, "_is_committed_at_backup", lambda self, shard, version: original(self, shard, 0))
 
 
 @mutation
 def rule_10_backups_wait_for_the_primary(patch: Patch) -> None:
     """A backup drops only the tombstones whose drop the primary announces."""
-    patch.edit(TombstoneCollector, "_may_drop", "boot not in entry.replicas and boot not in entry.learners", "True")
+    patch.set(TombstoneCollector, "_is_committed_at_backup", lambda self, shard, version: False)
 
 
 @mutation
@@ -227,7 +261,11 @@ def rule_11_client_trusts_stopped_clock(patch: Patch) -> None:
 @mutation
 def rule_11_leases_never_expire(patch: Patch) -> None:
     """A primary's leases never expire."""
-    patch.edit(Leases, "record_grant", "sent_ms + self.lease_ms", "sent_ms + 1e9")
+
+    def duration_ms(self: Leases, grantor_version: int) -> float:
+        return 1e9 if grantor_version >= self._longer_since else self._shortest_ms
+
+    patch.set(Leases, "_duration_ms", duration_ms)
 
 
 @mutation
@@ -360,17 +398,25 @@ def rule_20_returning_shard_not_resent(patch: Patch) -> None:
 @mutation
 def rule_20_tombstones_dropped_during_backfill(patch: Patch) -> None:
     """A primary drops tombstones that a learner of the shard has not received yet."""
-    patch.edit(TombstoneCollector, "_may_drop", "by_client and entry.learners", "False")
+    original = patch.set(TombstoneCollector, "_may_drop", None)
+
+    def may_drop(self: TombstoneCollector, shard: int, version: int, *, by_client: bool) -> Any:
+        return original(self, shard, version, by_client=False)
+
+    patch.set(TombstoneCollector, "_may_drop", may_drop)
 
 
 @mutation
 def rule_21_chunks_overwrite_newer(patch: Patch) -> None:
     """A backfill sends a snapshot of the shard, and its chunks overwrite newer replicated entries."""
-    live = "table = self.state.storage.store.view(backfill.shard)"
-    key = "backfill.learner, backfill.shard, self.state.map.shards[backfill.shard].epoch"
-    snapshot = f"table = vars(self).setdefault(({key}), dict(self.state.storage.store.view(backfill.shard)))"
-    patch.edit(Backfills, "_next_entries_batch", live, snapshot)
-    patch.edit(Store, "apply_chunk", "version_of(table.get(key, ABSENT)) < version", "True")
+
+    def snapshot(self: BatchBuilder, backfill: Backfill) -> Any:
+        snapshots = vars(self).setdefault("snapshots", {})
+        name = backfill.learner, backfill.shard, self.state.map.shards[backfill.shard].epoch
+        return snapshots.setdefault(name, dict(self.state.storage.store.view(backfill.shard)))
+
+    patch.set(BatchBuilder, "_present_entries", snapshot)
+    patch.set(Store, "_is_newer", lambda self, version, known: True)
 
 
 @mutation
@@ -417,7 +463,7 @@ def rule_22_backfill_completes_only_when_idle(patch: Patch) -> None:
 @mutation
 def rule_23_sessions_not_backfilled(patch: Patch) -> None:
     """A backfill copies the entries without the sessions, so the new replica cannot deduplicate retries."""
-    patch.set(Backfills, "_next_sessions_batch", lambda self, backfill: None)
+    patch.set(BatchBuilder, "_next_sessions_batch", lambda self, backfill: None)
 
 
 @mutation
@@ -493,7 +539,13 @@ def rule_25_retries_get_new_batch_numbers(patch: Patch) -> None:
 @mutation
 def rule_27_min_in_sync_not_rechecked(patch: Patch) -> None:
     """A primary acknowledges a write although the shard has become under-replicated since it was executed."""
-    patch.edit(Primary, "_send_reply", " and not (reply.writes and self.is_under_replicated(answered))", "")
+    original = patch.set(HeldReplies, "send", None)
+
+    def send(self: HeldReplies, reply: PendingReply) -> None:
+        with _overridden(self._served, "_under_replicated", set()):
+            original(self, reply)
+
+    patch.set(HeldReplies, "send", send)
 
 
 @mutation
@@ -598,7 +650,7 @@ def rule_09_removals_not_replicated(patch: Patch) -> None:
 @mutation
 def rule_28_expiries_lost_in_takeovers(patch: Patch) -> None:
     """A node that adopts a tail drops the expiry times of its entries."""
-    patch.edit(Store, "adopt", "row.expires_ms", "0")
+    patch.set(store_module, "_entry_of_row", lambda row: pack_entry(row.version, row.value, 0))
 
 
 @mutation
@@ -713,9 +765,9 @@ def watch_history_not_stored_by_learner(patch: Patch) -> None:
 @mutation
 def watch_history_sent_with_wrong_epoch(patch: Patch) -> None:
     """The history sent to a learner carries the current epoch instead of the epoch that it was prepared for."""
-    original = patch.set(Backfills, "_iter_history", None)
+    original = patch.set(BatchBuilder, "_iter_history", None)
 
-    def iter_history(self: Backfills, shards: list[int], epochs: list[int]) -> Iterator[bytes]:
+    def iter_history(self: BatchBuilder, shards: list[int], epochs: list[int]) -> Iterator[bytes]:
         batches = original(self, shards, epochs)
         while True:
             epochs[:] = [self.state.map.shards[shard].epoch for shard in shards]
@@ -724,7 +776,7 @@ def watch_history_sent_with_wrong_epoch(patch: Patch) -> None:
                 return
             yield batch
 
-    patch.set(Backfills, "_iter_history", iter_history)
+    patch.set(BatchBuilder, "_iter_history", iter_history)
 
 
 @mutation
@@ -927,19 +979,19 @@ def rule_24_reply_confirms_later_requests(patch: Patch) -> None:
 @mutation
 def rule_07_direct_batch_overtakes(patch: Patch) -> None:
     """A stream uses the direct connection while a batch on the DEALER is unacknowledged."""
-    patch.edit(OutStream, "push", "self.acked >= self.dealer_seq", "True")
+    _forget_newest_batch(patch, "push", "dealer_seq")
 
 
 @mutation
 def rule_07_dealer_batch_overtakes(patch: Patch) -> None:
     """A stream sends a new batch on the DEALER while a direct one is unacknowledged."""
-    patch.edit(OutStream, "push", "self.acked < self.direct_seq", "False")
+    _forget_newest_batch(patch, "push", "direct_seq")
 
 
 @mutation
 def rule_07_waiting_batch_overtakes(patch: Patch) -> None:
     """A stream releases its waiting batches before the last direct one is acknowledged."""
-    patch.edit(OutStream, "take_sendable", "self.acked < self.direct_seq", "False")
+    _forget_newest_batch(patch, "take_sendable", "direct_seq")
 
 
 @mutation
@@ -1116,7 +1168,7 @@ def rule_40_unanswered_swap_assumed_successful(patch: Patch) -> None:
 @mutation
 def rule_41_suffixes_sent_to_learners(patch: Patch) -> None:
     """A primary sends suffixes to a learner, which may not have been sent their bases yet."""
-    patch.edit(Primary, "_send_as_suffixes", "if group.learners:", "if False:")
+    patch.set(Primary, "_may_lack_bases", lambda self, group: False)
 
 
 @disk_mutation

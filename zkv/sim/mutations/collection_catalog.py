@@ -19,7 +19,7 @@ from zkv.core.node.storage import registry
 from zkv.core.node.storage.followed_streams import FollowedStreams
 from zkv.core.node.storage.locks import Locks
 from zkv.core.node.storage.registry import Registry
-from zkv.core.node.storage.sessions import Sessions
+from zkv.core.node.storage.sessions import BatchRecord, Sessions
 from zkv.core.node.storage.storage import Storage
 from zkv.core.node.storage.wal_records import Entries
 from zkv.core.protocol.streams import ZERO_ID
@@ -150,7 +150,7 @@ def rule_51_members_written_ahead_collected(patch: Patch) -> None:
 @transaction_mutation
 def rule_52_popped_item_dropped(patch: Patch) -> None:
     """A session drops a popped item like any other result."""
-    patch.edit(Sessions, "_make_room", " or record.has_popped", "")
+    patch.set(BatchRecord, "has_popped", property(lambda self: False))
 
 
 @transaction_mutation

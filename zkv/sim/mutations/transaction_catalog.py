@@ -121,7 +121,7 @@ def rule_43_reads_not_locked(patch: Patch) -> None:
 @transaction_mutation
 def rule_43_reads_ignore_write_locks(patch: Patch) -> None:
     """A PREPARE may read a key that another transaction has locked for writing."""
-    patch.edit(Claim, "conflicts_with", " or other._writes_into(self)", "")
+    patch.set(Claim, "conflicts_with", lambda self, other: self._writes_into(other))
 
 
 @transaction_mutation
@@ -139,7 +139,7 @@ def rule_43_backfill_without_locks(patch: Patch) -> None:
 @transaction_mutation
 def rule_43_locks_outlive_their_shard(patch: Patch) -> None:
     """A node keeps the locks of a shard whose copy it clears."""
-    patch.edit(Store, "clear", "self.locks.clear(shard)", "pass")
+    patch.set(Locks, "clear", lambda self, shard: None)
 
 
 @transaction_mutation
@@ -265,7 +265,14 @@ def rule_44_waiting_locks_overtaken(patch: Patch) -> None:
 @transaction_mutation
 def rule_45_reads_ignore_prepared_writes(patch: Patch) -> None:
     """A read returns the value that a prepared write will replace."""
-    patch.edit(Locks, "blocks", "key in lock.claim.writes", "False")
+    original = patch.set(Locks, "blocks", None)
+
+    def blocks(self: Locks, shard: int, key: str | bytes, *, writes: bool) -> bool:
+        if not writes:
+            return False
+        return bool(original(self, shard, key, writes=True))
+
+    patch.set(Locks, "blocks", blocks)
 
 
 @transaction_mutation

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from zkv.core.node.execution import item_waits
 from zkv.core.node.memory import evictor, expiration, garbage, sweep
-from zkv.core.node.replication import backfill
+from zkv.core.node.replication import backfill_batches
 from zkv.core.node.serving.handlers.multi_shard_scans import MultiScanHandler
 from zkv.core.node.serving.scan import Scans
 from zkv.core.node.storage import chores, copies
@@ -49,8 +49,8 @@ def work_multi_shard_scan_reads_large_shards(patch: Patch) -> None:
 @bulk_mutation
 def work_shard_backfilled_at_once(patch: Patch) -> None:
     """A backfill puts a whole shard into one chunk."""
-    patch.set(backfill, "CHUNK_ENTRIES", UNLIMITED)
-    patch.set(backfill, "CHUNK_BYTES", UNLIMITED)
+    patch.set(backfill_batches, "CHUNK_ENTRIES", UNLIMITED)
+    patch.set(backfill_batches, "CHUNK_BYTES", UNLIMITED)
 
 
 @bulk_mutation

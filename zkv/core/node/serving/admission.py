@@ -150,7 +150,7 @@ class Admission:
             state.now_ms < primary.covered_until_ms
             and routed_by >= primary.newest_term_start
             and primary.active.issuperset(shards)
-            and len(primary.waiting) < REPLIES_LIMIT
+            and len(primary.replies.waiting) < REPLIES_LIMIT
             and not (writes and (primary.is_under_replicated(shards) or primary.is_full))
             and not ((uses_clock or state.storage.store.expiry.count > 0) and not state.cluster_ms)
         )
@@ -261,7 +261,7 @@ class Admission:
             return wire.THIN
         if writes and state.wal.disk.refuses_writes:
             return wire.BUSY  # a retry that has only shards of this node gets the error
-        if len(self.primary.waiting) >= REPLIES_LIMIT or (writes and not full.isdisjoint(group.receivers)):
+        if len(self.primary.replies.waiting) >= REPLIES_LIMIT or (writes and not full.isdisjoint(group.receivers)):
             return wire.BUSY
         return wire.OK
 

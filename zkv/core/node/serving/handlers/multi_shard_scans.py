@@ -173,7 +173,7 @@ class MultiScanHandler(RequestHandler):
         state = self.state
         primary = self.primary
         lacks_clock = not state.cluster_ms and state.storage.store.expiry.count > 0
-        if lacks_clock or len(primary.waiting) >= REPLIES_LIMIT:
+        if lacks_clock or len(primary.replies.waiting) >= REPLIES_LIMIT:
             return set(shards)
         if routed_by >= primary.newest_term_start and primary.covers(shards):
             return set()
