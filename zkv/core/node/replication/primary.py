@@ -2,8 +2,8 @@
 
 This is where a write is acknowledged. An executor passes the write to `write`, and `Admission` passes its reply to
 `reply_after_commit`; the fast path calls both itself. At the end of the step, `flush` sends one batch per group. When
-the last backup acknowledges the batch, `_advance_commit` commits it, and `_send_reply` checks the leases once more and
-sends the reply.
+the last backup acknowledges the batch, `Commits.advance` commits it, and `HeldReplies.send` checks the leases once
+more and sends the reply.
 
 A shard is *active* once `Takeovers` has reconciled it under its current epoch. The primary serves and writes only
 active shards.
@@ -16,12 +16,14 @@ from __future__ import annotations
 from bisect import insort
 from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
-from operator import attrgetter, ge, itemgetter, or_
-from typing import Any, Final
+from operator import attrgetter, itemgetter, or_
+from typing import Final
 
 from zkv.core.columns import is_one_shard, picker
 from zkv.core.epochs import COUNTER_LIMIT, first_counter
+from zkv.core.node.replication.commits import Commits
 from zkv.core.node.replication.groups import ReplicaGroup
+from zkv.core.node.replication.held_replies import HeldReplies
 from zkv.core.node.replication.joined_steps import join_steps
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.sizes import size_of_all
@@ -43,7 +45,6 @@ REPLIES_LIMIT: Final = 16_384
 """Maximum number of replies that wait for a commit. Further requests are refused as BUSY."""
 FLUSH_BYTES: Final = 4 * 1024 * 1024
 """Batches are flushed within a step after this many request bytes, so that no batch is too large for the queues."""
-_ACKED: Final = attrgetter("acked")
 _COUNTER: Final = itemgetter(0)
 _FULL: Final = attrgetter("full")
 
@@ -81,57 +82,39 @@ class Primary:
         """The time until which leases cover all groups. It reduces the lease check to one comparison in most cases."""
         self.changed_with: dict[int, int] = {}
         """Peer -> the map version that its grant must have in order to cover all of its groups."""
-        self.waiting: dict[PendingReply, None] = {}
-        """Replies that wait for a commit or an activation. The dict serves as an ordered set."""
-        self.unleased: dict[PendingReply, None] = {}
-        """Replies that are committed but wait for a lease or for enough in-sync replicas."""
         self._under_replicated: set[int] = set()
         """Active shards with fewer than `min_in_sync` replicas. Writes to them are neither accepted nor
         acknowledged.
         """
         self.unflushed_bytes = 0
         """The size of the requests, and of the values that they have read, since `flush_if_large` last flushed."""
-        self._uncommitted_groups = 0
-        """Number of groups with uncommitted batches."""
         self._dirty: dict[ReplicaGroup, None] = {}
         """The groups that have parts for the next `flush`."""
-        self._deferred: list[tuple[int, int]] = []
-        """(peer, sequence number) of the batches that streams may count as committed once the new map is installed."""
-        self.is_held = False
-        """Whether a commit waits for this node's own WAL."""
         self._sources = 0
         """The `ReplicaGroup.source` of the newest group. It counts down from 0."""
+        self.replies = HeldReplies(state, self)
+        self.commits = Commits(state, self.groups, self.fenced, self.replies)
 
     # --- replies ---------------------------------------------------------------------------------------------------
 
     @property
     def has_uncommitted(self) -> bool:
         """Whether any group has uncommitted changes."""
-        return bool(self._uncommitted_groups or self._dirty)
+        return bool(self.commits.uncommitted_groups or self._dirty)
 
     def reply_after_commit(self, reply: PendingReply, waits: dict[ReplicaGroup, int]) -> None:
         """Send `reply` once each group in `waits` has committed up to its counter, or at once if `waits` is empty."""
         if not waits:
-            self._send_reply(reply)
+            self.replies.send(reply)
             return
         reply.pending = len(waits)
-        self.waiting[reply] = None
+        self.replies.waiting[reply] = None
         if reply.values is not None or reply.entries is not None:
             self.state.counters["held reads"] += 1
         for group, counter in waits.items():
             # Keep counter order, so that commits pop from the head. A read may need a lower counter than earlier
             # replies.
             insort(group.waiters, (counter, reply), key=_COUNTER)
-
-    def _send_reply(self, reply: PendingReply) -> None:
-        """Send a reply whose versions are all committed, or hold it if its leases or epochs have lapsed (SAFETY 5)."""
-        self.waiting.pop(reply, None)
-        answered = reply.result_shards() if reply.statuses is not None else reply.distinct_shards or reply.shards
-        if self.covers(answered) and not (reply.writes and self.is_under_replicated(answered)):
-            self.unleased.pop(reply, None)
-            self.state.outbox.send_reply(reply)
-        else:
-            self.unleased[reply] = None
 
     # --- replication -----------------------------------------------------------------------------------------------
 
@@ -234,10 +217,14 @@ class Primary:
         for group, positions in self._split_by_group(short.shards).items():
             if group is None or not any(short.bases[at] for at in positions):
                 continue
-            if group.learners:
+            if self._may_lack_bases(group):
                 self.state.counters["appends sent whole to learners"] += 1
             elif group.backups:
                 group.suffixes[len(group.parts) - 1] = short.pick(positions)
+
+    def _may_lack_bases(self, group: ReplicaGroup) -> bool:
+        """Return whether a receiver of the group may lack the values that suffixes extend (SAFETY 41)."""
+        return bool(group.learners)
 
     def remove(self, rows: Sequence[tuple[int, str | bytes]], kind: int, *, is_for_quota: bool = False) -> None:
         """Delete expired or evicted entries as a replicated write (SAFETY 9). `kind` is the kind of watch event."""
@@ -256,10 +243,12 @@ class Primary:
     def announce_drops(self, part: DropPart) -> None:
         """Queue each group's share of dropped tombstones. Those of shards that have no group here are left out."""
         for group, positions in self._split_by_group(part.shards).items():
-            if group is not None:
-                self.notify(
-                    group, part if len(positions) == len(part.keys) else DropPart(*map(picker(positions), part))
-                )
+            if group is None:
+                continue
+            if len(positions) == len(part.keys):
+                self.notify(group, part)
+            else:
+                self.notify(group, DropPart(*map(picker(positions), part)))
 
     def flush_if_large(self, request_bytes: int) -> None:
         """Count the size of an executed request, and send the pending batches if they have grown large."""
@@ -273,14 +262,16 @@ class Primary:
         state = self.state
         for group in self._dirty:
             if group.suffixes:
-                packed = packed_parts([group.suffixes.get(at, part) for at, part in enumerate(group.parts)])
+                parts = [group.suffixes.get(at, part) for at, part in enumerate(group.parts)]
+            elif len(group.parts) > 1:
+                parts = join_steps(group.parts)
             else:
-                packed = packed_parts(join_steps(group.parts) if len(group.parts) > 1 else group.parts)
+                parts = group.parts
+            packed = packed_parts(parts)
             if not group.pending:
-                self._uncommitted_groups += 1
-            group.pending.append(
-                (self.counter, tuple([state.peers.send_batch(peer, packed) for peer in group.receivers]))
-            )
+                self.commits.uncommitted_groups += 1
+            seqs = tuple([state.peers.send_batch(peer, packed) for peer in group.receivers])
+            group.pending.append((self.counter, seqs))
             if group.suffixes:
                 self._record_omitted(group)
             writes = [part for part in group.parts if type(part) is WritesPart]
@@ -291,7 +282,7 @@ class Primary:
                     state.peers.outgoing[peer].record_notice()
             group.parts = []
             if not group.members:
-                self._advance_commit(group)  # a sole replica commits immediately
+                self.commits.advance(group)  # a sole replica commits immediately
         self._dirty.clear()
 
     def _record_omitted(self, group: ReplicaGroup) -> None:
@@ -305,45 +296,6 @@ class Primary:
         for peer in group.receivers:
             self.state.peers.outgoing[peer].record_omitted(size)
 
-    def on_ack(self, peer: int) -> None:
-        """Commit the batches that were waiting only for the acknowledgement just received from `peer`."""
-        for group in list(self.groups):
-            if group.pending and peer in group.members:
-                self._advance_commit(group)
-
-    def _advance_commit(self, group: ReplicaGroup) -> None:
-        """Commit, in order, the batches that every required member has acknowledged, and reply (SAFETY 5, 8)."""
-        if self.state.wal.disk.holds_commits:
-            self.is_held = True
-            return
-        outgoing = self.state.peers.outgoing
-        pending = group.pending
-        streams = [outgoing[peer] for peer in group.receivers]
-        required = group.required
-        needed = streams if required is None else [streams[index] for index in required]
-        moved = False
-        while pending:
-            counter, seqs = pending[0]
-            if needed and not self._acked_by_all(needed, seqs if required is None else [seqs[at] for at in required]):
-                break
-            pending.popleft()
-            moved = True
-            group.committed = max(group.committed, counter)
-            group.committed_seqs = seqs
-            for peer, stream, seq in zip(group.receivers, streams, seqs, strict=True):
-                if self.fenced:
-                    self.defer(((peer, seq),))
-                else:
-                    stream.settle(seq)
-        if not moved:
-            return
-        if not pending:
-            self._uncommitted_groups -= 1
-        self.state.storage.tails.release(group.source, group.committed)
-        waiters = group.waiters
-        while waiters and waiters[0][0] <= group.committed:
-            self._resolve(waiters.popleft()[1])
-
     def retract(self, unlogged: Iterable[tuple[int, int]]) -> None:
         """Undo the commits of the last step's writes, given as (shard, version), because the WAL lacks them.
 
@@ -356,22 +308,6 @@ class Primary:
                 self._dirty[group] = None
         self.flush()
 
-    def resume_commits(self) -> None:
-        """Commit what has waited only for this node's WAL, if that wait is over."""
-        self.is_held = False
-        for group in list(self.groups):
-            if group.pending:
-                self._advance_commit(group)
-
-    def _acked_by_all(self, streams: Sequence[Any], seqs: Sequence[int]) -> bool:
-        return all(map(ge, map(_ACKED, streams), seqs))
-
-    def _resolve(self, reply: PendingReply) -> None:
-        """Record that `reply` no longer waits for one of its groups, and send it if it waits for nothing else."""
-        reply.pending -= 1
-        if not reply.pending and not reply.blocked:
-            self._send_reply(reply)
-
     # --- leases ----------------------------------------------------------------------------------------------------
 
     def refresh_leases(self) -> None:
@@ -380,18 +316,15 @@ class Primary:
         """
         leases = self.state.peers.leases
         until = float("inf")
-        changed_with = self.changed_with = {}
+        changed_with: dict[int, int] = {}
+        self.changed_with = changed_with
         for group in self.groups:
             group.until_ms = leases.until_ms(group.members, group.changed)
             until = min(until, group.until_ms)
             for peer in group.receivers:
                 changed_with[peer] = max(group.changed, changed_with.get(peer, 0))
         self.covered_until_ms = until
-        for reply in list(self.unleased):
-            if self.state.now_ms > reply.deadline_ms:
-                del self.unleased[reply]  # the client has timed out and reported an unknown outcome
-            else:
-                self._send_reply(reply)
+        self.replies.retry_unleased()
 
     @property
     def thin_shards(self) -> int:
@@ -450,8 +383,11 @@ class Primary:
             return False
         if self.state.now_ms < self.covered_until_ms:
             return True
-        group_of = self.group_of
-        return all((group := group_of[shard]) is not None and self.is_covered(shard, group) for shard in set(shards))
+        for shard in set(shards):
+            group = self.group_of[shard]
+            if group is None or not self.is_covered(shard, group):
+                return False
+        return True
 
     # --- map changes --------------------------------------------------------------------------------------------------
 
@@ -459,19 +395,23 @@ class Primary:
         """Stop serving `shard`, because a replica with a newer epoch has refused its entries (SAFETY 6)."""
         if shard not in self.active:
             return
-        # Flush first: this step's entries are not in a tail yet, and must be orphaned with the others.
-        self.flush()
-        self.state.storage.orphan_tails((shard,))
+        self._orphan_tail(shard)
         self.state.cache_leases.end_generation()
         self.active.discard(shard)
         self.deactivated.add(shard)
         self.fenced.add(shard)
-        self._block({shard})
+        self.replies.block({shard})
+
+    def _orphan_tail(self, shard: int) -> None:
+        """Keep the uncommitted entries of `shard` in its tail, whatever its group commits from now on (SAFETY 6)."""
+        # Flush first: this step's entries are not in a tail yet, and must be orphaned with the others.
+        self.flush()
+        self.state.storage.orphan_tails((shard,))
 
     def suspend(self, shards: set[int]) -> None:
         """Stop serving `shards`, whose epoch has changed, and hold their replies until they are activated again."""
         self._remove_shards(shards)
-        self._block(shards)
+        self.replies.block(shards)
 
     def demote(self, shards: set[int]) -> None:
         """Give up `shards`, because this node is no longer their primary."""
@@ -479,20 +419,7 @@ class Primary:
         self.open_flushes.close_shards(shards)
         for shard in shards:
             self.term_start.pop(shard, None)
-        for reply in [*self.waiting, *self.unleased]:
-            if not shards.isdisjoint(reply.shards):
-                self.state.counters["held replies demoted"] += 1
-                reply.demote(shards)
-                if not reply.pending and not reply.blocked:
-                    self._send_reply(reply)
-
-    def _block(self, shards: set[int]) -> None:
-        for reply in [*self.waiting, *self.unleased]:
-            touched = shards.intersection(reply.result_shards())
-            if touched:
-                reply.blocked |= touched
-                self.unleased.pop(reply, None)
-                self.waiting[reply] = None
+        self.replies.demote(shards)
 
     def _remove_shards(self, shards: set[int]) -> None:
         """Remove `shards` from their groups.
@@ -518,54 +445,33 @@ class Primary:
         if not self.groups:
             self.counter = 0  # later versions will have higher epochs
 
-    def defer(self, settled: Iterable[tuple[int, int]]) -> None:
-        """Count these (peer, sequence number) batches as committed only once outgoing frames carry the new map
-        version.
-        """
-        self._deferred.extend(settled)
-
     def _dissolve(self, group: ReplicaGroup) -> None:
         self.groups.pop(group, None)
         key = group.backups, group.learners
         if self._open.get(key) is group:
             del self._open[key]
-        if group.pending:
-            self._uncommitted_groups -= 1
-        for _, seqs in group.pending:
-            # Receivers must orphan these entries first, which they do when a header shows them the new map version.
-            self.defer(zip(group.receivers, seqs, strict=True))
-        group.pending.clear()
-        waiters = list(group.waiters)
-        group.waiters = type(group.waiters)()
-        for _, reply in waiters:
-            self._resolve(reply)
-
-    def settle_deferred(self) -> None:
-        """Advance the streams' commit points past the deferred batches, now that frames carry the new map version."""
-        if self.fenced:
-            return
-        for peer, seq in self._deferred:
-            stream = self.state.peers.outgoing.get(peer)
-            if stream is not None:
-                stream.settle(seq)
-        self._deferred.clear()
+        self.commits.abandon(group)
 
     def activate(self, shard: int, term_start: int) -> None:
         """Start serving `shard`, which has been reconciled under its current epoch."""
         state = self.state
         entry = state.map.shards[shard]
-        key = tuple(sorted(boot for boot in entry.replicas if boot != state.boot)), tuple(sorted(entry.learners))
-        group = self._open.get(key)
+        backups = tuple(sorted(boot for boot in entry.replicas if boot != state.boot))
+        learners = tuple(sorted(entry.learners))
+        group = self._open.get((backups, learners))
         if group is None or group.joined:
             self._sources -= 1
-            group = self._open[key] = ReplicaGroup(*key, self._sources)
+            group = ReplicaGroup(backups, learners, self._sources)
+            self._open[backups, learners] = group
             self.groups[group] = None
         group.shards.add(shard)
         group.changed = max(group.changed, entry.changed)
         self.group_of[shard] = group
         self.bases[shard] = entry.epoch << wire.COUNTER_BITS
-        # Any time that the manager has sent is later than the end of an earlier cluster, so it need not be accurate.
-        self.counter = self.counter or first_counter(state.clock.estimate(state.now_ms), state.map.version, entry.epoch)
+        if not self.counter:
+            # Any time that the manager has sent is later than the end of an earlier cluster, so it need not be
+            # accurate.
+            self.counter = first_counter(state.clock.estimate(state.now_ms), state.map.version, entry.epoch)
         self.active.add(shard)
         if len(entry.replicas) < state.settings.min_in_sync:
             self._under_replicated.add(shard)
@@ -577,14 +483,11 @@ class Primary:
         group.join(learner)
         self.refresh_leases()
 
-    def unblock(self, shards: set[int]) -> None:
-        """Send the replies that were waiting for the activation of `shards`."""
-        for reply in [reply for reply in self.waiting if reply.blocked]:
-            reply.blocked -= shards
-            if not reply.blocked and not reply.pending:
-                self._send_reply(reply)
-
     def group_of_committed(self, shard: int, version: int) -> ReplicaGroup | None:
         """Return the group of `shard` if the shard is active and `version` is committed, and otherwise None."""
-        group = self.group_of[shard] if shard in self.active else None
-        return group if group is not None and version <= self.bases[shard] + group.committed else None
+        if shard not in self.active:
+            return None
+        group = self.group_of[shard]
+        if group is None or version > self.bases[shard] + group.committed:
+            return None
+        return group

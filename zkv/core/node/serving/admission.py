@@ -154,7 +154,7 @@ class Admission:
             return False
         if not primary.active.issuperset(shards):
             return False
-        if len(primary.waiting) >= REPLIES_LIMIT:  # too many replies wait for their commits
+        if len(primary.replies.waiting) >= REPLIES_LIMIT:  # too many replies wait for their commits
             return False
         if writes and (primary.is_under_replicated(shards) or primary.is_full):
             return False
@@ -271,7 +271,7 @@ class Admission:
             return wire.THIN
         if writes and state.wal.disk.refuses_writes:
             return wire.BUSY  # a retry that has only shards of this node gets the error
-        if len(self.primary.waiting) >= REPLIES_LIMIT:  # too many replies wait for their commits
+        if len(self.primary.replies.waiting) >= REPLIES_LIMIT:  # too many replies wait for their commits
             return wire.BUSY
         if writes and not full.isdisjoint(group.receivers):  # a stream of the shard has no room for the write
             return wire.BUSY
