@@ -81,7 +81,10 @@ def check_local(request: Join, local_stack: int | None) -> None:
 
 def _member_from(boot: int, request: Join) -> Member:
     """Return the member that a JOIN describes. Raises `FrameRefused` if the description is invalid."""
-    name, endpoint, zone, weight, owns_port, stack = request[:6]
+    name = request.name
+    endpoint = request.endpoint
+    zone = request.zone
+    weight = request.weight
     host = request.host or ""
     if not BOOT_ID_LOW <= boot <= BOOT_ID_HIGH:
         raise FrameRefused(wire.BAD_REQUEST, f"invalid boot id: {boot}")
@@ -101,8 +104,8 @@ def _member_from(boot: int, request: Join) -> Member:
         zone,
         float(weight),
         UP,
-        owns_port=owns_port,
-        stack=stack,
+        owns_port=request.bound,
+        stack=request.stack,
         disk=bool(request.disk),
         former_boots=formers,
         host=host,
@@ -114,7 +117,7 @@ def _conflict(roster: Roster, joining: Member, other: Member, text: str) -> Fram
     roster.probes.request(other)
     refused_ms = roster.refused_ms
     if joining.boot in refused_ms and not roster.was_heard_after(other.boot, refused_ms[joining.boot]):
-        return JoinPostponed()
+        return JoinPostponed()  # the member may have exited since the last refusal
     refused_ms[joining.boot] = roster.awake_ms
     if len(refused_ms) > MEMBER_LIMIT:
         del refused_ms[next(iter(refused_ms))]
@@ -128,27 +131,38 @@ def _retire_formers(roster: Roster, joining: Member) -> None:
     raises `FrameRefused` if one of them still responds, or if another node has rejoined with the same data.
     """
     for other in roster.find("former", *joining.former_boots):
-        is_rival = other.state == UP and other.boot not in joining.former_boots
-        if is_rival and not set(other.former_boots).isdisjoint(joining.former_boots):
+        if other.state != UP:
+            continue
+        if other.boot in joining.former_boots:
+            continue  # a predecessor of the joining node, which the next loop examines
+        if not set(other.former_boots).isdisjoint(joining.former_boots):
             raise _conflict(roster, joining, other, f"{label(other)} has already rejoined with the same data")
-    for former in [roster.members[boot] for boot in joining.former_boots if boot in roster.members]:
+    formers = [roster.members[boot] for boot in joining.former_boots if boot in roster.members]
+    for former in formers:
         if former.state == DEAD:
             continue
-        if roster.is_responsive(former.boot):
+        if _is_still_running(roster, former):
             text = f"this node has the data of {label(former)}, which is still responding"
             raise _conflict(roster, joining, former, text)
         roster.mark_dead(former.boot, f"a new process, {joining.boot:016x}, has opened its data directory")
 
 
+def _is_still_running(roster: Roster, former: Member) -> bool:
+    """Return whether the process whose data a joining node holds responds, so that the data may be a clone."""
+    return roster.is_responsive(former.boot)
+
+
 def _check_reachable(roster: Roster, joining: Member) -> None:
     """Raise `FrameRefused` if loopback addresses would keep the new node and the members from reaching each other."""
-    if not roster.find("loopback", not is_loopback(joining.endpoint)):
-        return
+    has_loopback_address = is_loopback(joining.endpoint)
+    if not roster.find("loopback", not has_loopback_address):
+        return  # all members have the same kind of address as the new node
     up = [member for member in roster.members.values() if member.state == UP]
     hidden = hidden_by_loopback([joining, *up])
     if joining.boot in hidden:
         raise FrameRefused(wire.BAD_REQUEST, f"this node advertises {joining.endpoint}, {ADVICE}")
-    if roster.formed and 2 * len(hidden) > len(up):
+    are_most_hidden = 2 * len(hidden) > len(up)
+    if roster.formed and are_most_hidden:
         first = roster.members[min(hidden)]
         cause = f"{first.name} advertises {first.endpoint}, {ADVICE}"
         raise FrameRefused(wire.BAD_REQUEST, f"this node would be unable to reach the other members: {cause}")
@@ -162,10 +176,17 @@ def _claim_endpoint(roster: Roster, joining: Member) -> None:
         if roster.is_responsive(other.boot):
             # This JOIN may be older than the member at that endpoint, so it proves nothing until that member is silent.
             raise _conflict(roster, joining, other, f"{label(other)} is still responding at {other.endpoint}")
-        # Both must have bound the port themselves and in the same network stack, because two hosts can have the same
-        # address (SAFETY 32).
-        if joining.owns_port and other.owns_port and joining.stack == other.stack != 0:
+        if _has_taken_port(joining, other):
             roster.mark_dead(other.boot, f"a new process, {joining.boot:016x}, listens on its endpoint")
+
+
+def _has_taken_port(joining: Member, other: Member) -> bool:
+    """Return whether two processes with one endpoint have bound the very same port (SAFETY 32)."""
+    if not (joining.owns_port and other.owns_port):
+        return False  # the port may belong to a forwarder
+    if other.stack == 0:
+        return False  # its network stack is unknown
+    return joining.stack == other.stack  # two hosts can have the same address
 
 
 def _claim_name(roster: Roster, joining: Member) -> None:

@@ -31,8 +31,12 @@ class BlockedPorts:
 
     def record(self, boot: int, route: bytes, unconnected: Collection[str], now_ms: float) -> None:
         """Record the ports that a member's announcement names."""
-        before = self._reports.pop(boot).since_ms if boot in self._reports else {}
-        if route and (since_ms := {port: before.get(port, now_ms) for port in SIDE_PORTS if port in unconnected}):
+        previous = self._reports.pop(boot, None)
+        if not route:
+            return
+        before = {} if previous is None else previous.since_ms
+        since_ms = {port: before.get(port, now_ms) for port in SIDE_PORTS if port in unconnected}
+        if since_ms:
             self._reports[boot] = _Report(route, since_ms)
 
     def unsubscribed(self, members: Mapping[int, Member]) -> list[bytes]:

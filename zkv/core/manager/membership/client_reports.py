@@ -62,8 +62,10 @@ class ClientReports:
         now = {}
         for boot in nodes:
             old = before.get(boot)
-            persistent = old is not None and awake_ms - old.last_ms < self._gap_ms
-            now[boot] = _Report(old.since_ms if old is not None and persistent else awake_ms, awake_ms)
+            if old is not None and awake_ms - old.last_ms < self._gap_ms:
+                now[boot] = _Report(old.since_ms, awake_ms)  # it has persisted without a gap
+            else:
+                now[boot] = _Report(awake_ms, awake_ms)
         if now:
             self._reports[client] = now
 

@@ -73,19 +73,29 @@ class FailureDetector:
         """
         gap = now_ms - self._now_ms
         self._now_ms = now_ms
-        if gap <= self.beacon_interval_ms + self._heartbeat_ms:
+        if self._is_pause(gap):
+            if self._paused:
+                self.awake_ms += self._heartbeat_ms
+            self._paused = True
+        else:
             self.awake_ms += max(0.0, gap)
             self._paused = False
-        else:
-            self.awake_ms += self._heartbeat_ms if self._paused else 0.0
-            self._paused = True
+
+    def _is_pause(self, gap_ms: float) -> bool:
+        """Return whether the manager was paused between two steps that are `gap_ms` apart (SAFETY 31)."""
+        return gap_ms > self.beacon_interval_ms + self._heartbeat_ms
 
     def on_beacon(self, interval_ms: float, up: Collection[int], *, idle: bool) -> None:
         """Record that a beacon is sent, and that the next follows in `interval_ms`. If `idle`, `up` must reply."""
         self.beacon_interval_ms = interval_ms
-        self.beacon_sent_ms = self.awake_ms if idle else None
-        self._awaited = set(up if idle else ())
-        self._assumed_reply_ms = ASSUMED_TIME_DECAY * self._assumed_reply_ms if idle else self._high_reply_ms
+        if idle:
+            self.beacon_sent_ms = self.awake_ms
+            self._awaited = set(up)
+            self._assumed_reply_ms *= ASSUMED_TIME_DECAY
+        else:
+            self.beacon_sent_ms = None
+            self._awaited = set()
+            self._assumed_reply_ms = self._high_reply_ms
 
     @property
     def all_replied(self) -> bool:
@@ -117,10 +127,9 @@ class FailureDetector:
             took_ms = self.awake_ms - self.beacon_sent_ms
             self._observed_reply_ms = max(REPLY_TIME_DECAY * self._observed_reply_ms, took_ms)
             self._awaited.discard(boot)
-        self._heard_ms[boot] = self._last_frame_ms[boot] = (
-            self.awake_ms if self.beacon_sent_ms is None else self.beacon_sent_ms
-        )
-        heard_ms = self._heard_ms[boot]
+        heard_ms = self.awake_ms if self.beacon_sent_ms is None else self.beacon_sent_ms
+        self._heard_ms[boot] = heard_ms
+        self._last_frame_ms[boot] = heard_ms
         self._oldest_ms = heard_ms if self.all_replied else min(self._oldest_ms, heard_ms)
         if heartbeat:
             self._allowance_ms.pop(boot, None)
@@ -186,12 +195,11 @@ class FailureDetector:
         if was_mass_silence and not self.in_mass_silence:
             self._extend_timeouts([boot for boot in silent if not is_reported(boot)])
         bound_ms = self._dead_ms * MASS_SILENCE_FACTOR
-        return [
-            boot
-            for boot in silent
-            if self.silence_ms(boot) >= self._dead_ms
-            and (not self.in_mass_silence or self.silence_ms(boot) >= bound_ms or is_reported(boot))
-        ]
+        overdue = [boot for boot in silent if self.silence_ms(boot) >= self._dead_ms]
+        if not self.in_mass_silence:
+            return overdue
+        # The manager's own network may be at fault, so it takes a longer silence or a peer's confirmation.
+        return [boot for boot in overdue if self.silence_ms(boot) >= bound_ms or is_reported(boot)]
 
     def _extend_timeouts(self, late: Collection[int]) -> None:
         """Keep the `late` nodes suspected, instead of marking them down at once, when mass silence ends.

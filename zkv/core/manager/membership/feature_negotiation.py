@@ -53,7 +53,11 @@ class FeatureNegotiation:
 
         A manager that has lost its state may recover the users or the policies before it enables their feature again.
         """
-        used = self.enabled.union([features.USERS] * has_users, [features.QUOTAS] * has_policies)
+        used = set(self.enabled)
+        if has_users:
+            used.add(features.USERS)
+        if has_policies:
+            used.add(features.QUOTAS)
         missing = used - release.features
         if missing:
             raise FrameRefused(

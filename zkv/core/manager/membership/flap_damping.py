@@ -37,7 +37,10 @@ class FlapDamping(Generic[Key]):
 
     def penalty_ms(self, key: Key) -> float:
         """Return how long to avoid `key`."""
-        return self._penalties[key][1] if key in self._penalties else self._first_ms
+        if key not in self._penalties:
+            return self._first_ms
+        _, penalty_ms = self._penalties[key]
+        return penalty_ms
 
     def forget(self, key: Key) -> None:
         """Discard the failure history of `key`."""

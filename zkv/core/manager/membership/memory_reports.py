@@ -58,7 +58,8 @@ class MemoryReports:
             if not held.limit_bytes or boot not in members or members[boot].state != UP:
                 continue
             self._refused[boot] = held.refused
-            refused_ms = now_ms if held.refused > counted.get(boot, held.refused) else before.get(boot, -inf)
+            has_refused_more = held.refused > counted.get(boot, held.refused)
+            refused_ms = now_ms if has_refused_more else before.get(boot, -inf)
             # A node with room also refuses a write that is nearly as large as its limit, which is no shortage.
             if now_ms - refused_ms < REFUSED_MS and held.bytes - held.loose_bytes >= NEARLY_FULL * held.limit_bytes:
                 self.refusing[boot] = refused_ms

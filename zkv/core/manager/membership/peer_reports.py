@@ -88,8 +88,10 @@ class PeerReports:
             if boot == reporter:
                 continue
             old = before.get(boot)
-            persistent = old is not None and awake_ms - old.last_ms < self._gap_ms
-            now[boot] = _Report(old.since_ms if old is not None and persistent else awake_ms, awake_ms)
+            if old is not None and awake_ms - old.last_ms < self._gap_ms:
+                now[boot] = _Report(old.since_ms, awake_ms)  # it has persisted without a gap
+            else:
+                now[boot] = _Report(awake_ms, awake_ms)
         if now:
             self._reports[reporter] = now
         else:
@@ -200,7 +202,8 @@ class PeerReports:
         reporters = 0
         for peer in peers:
             entry = self._current_reports(peer, awake_ms).get(boot)
-            reporters += entry is not None and awake_ms - entry.since_ms >= age_ms
+            if entry is not None and awake_ms - entry.since_ms >= age_ms:
+                reporters += 1
         return reporters if reporters >= 2 and 2 * reporters > len(peers) else 0
 
     def _most_reported(

@@ -13,6 +13,14 @@ PROBE_MAX_MS: Final = 5000.0
 """Maximum interval between probes of a member that is down."""
 
 
+def _refusal_proves_death(member: Member) -> bool:
+    """Return whether the member has bound its port itself, in a known network stack (SAFETY 32).
+
+    A port forwarder may refuse connections while the node behind it is up.
+    """
+    return member.owns_port and member.stack != 0
+
+
 class Probes:
     """The probe schedule, and the probes that the runtime has yet to perform."""
 
@@ -46,11 +54,8 @@ class Probes:
             self._schedule[boot] = (due_ms, interval_ms)
 
     def request(self, member: Member) -> None:
-        """Probe the member's port now, but only if the member bound it itself.
-
-        A port forwarder may refuse connections while the node behind it is up.
-        """
-        if member.owns_port and member.stack:
+        """Probe the member's port now, unless a refusal would prove nothing."""
+        if _refusal_proves_death(member):
             self._pending.append(Probe(member.boot, member.endpoint, member.stack))
 
     def forget(self, boot: int) -> None:

@@ -87,8 +87,13 @@ class _Index:
 
     def add(self, member: Member) -> None:
         self.tree.add(member.boot)
-        traits = ("name", member.name), ("endpoint", member.endpoint), ("loopback", is_loopback(member.endpoint))
-        for trait in (*traits, *(("former", boot) for boot in member.former_boots)):
+        traits: list[tuple[str, object]] = [
+            ("name", member.name),
+            ("endpoint", member.endpoint),
+            ("loopback", is_loopback(member.endpoint)),
+        ]
+        traits += [("former", boot) for boot in member.former_boots]
+        for trait in traits:
             self.boots.setdefault(trait, []).append(member.boot)
 
 
@@ -135,8 +140,9 @@ class Roster:
         self._probation_ms: dict[int, float] = {}
         """By member, when its probation ends on the awake clock."""
         self._probations: FlapDamping[int] = FlapDamping(PROBATION_MS)
-        self._neighbours: tuple[int, dict[int, set[int]]] = (-1, {})
-        """A map version and, for that version, the members that share a shard with each member."""
+        self._neighbours: dict[int, set[int]] = {}
+        """By member, the members that share a shard with it in the map with `_neighbours_version`."""
+        self._neighbours_version = -1
         self._unseen_drains: dict[int, _UnseenDrain] = {}
         self._retired: dict[int, None] = {}
         """Boot ids that must not join again because they were proven dead or drained, oldest first."""
@@ -150,12 +156,13 @@ class Roster:
         """The last result of `evaluate` and the members that are down. Set only while nothing but silence or a report
         could change them.
         """
+        allowance_ms = RECONNECT_MS
+        if connected:
+            allowance_ms = settings.suspect_ms / 2 + 4 * settings.round_trip_ms
         for boot, member in self.members.items():
             self._since_ms[boot] = 0.0
             if member.state != DEAD:
-                self._detector.watch(
-                    boot, settings.suspect_ms / 2 + 4 * settings.round_trip_ms if connected else RECONNECT_MS
-                )
+                self._detector.watch(boot, allowance_ms)
 
     @property
     def next_wake_ms(self) -> float:
@@ -225,7 +232,8 @@ class Roster:
         return self._indexed().tree.relay_of(boot, self.members)
 
     def _indexed(self) -> _Index:
-        self._index = self._index or _Index(self.members.values())
+        if self._index is None:
+            self._index = _Index(self.members.values())
         return self._index
 
     def find(self, trait: Literal["name", "endpoint", "loopback", "former"], *values: object) -> list[Member]:
@@ -242,7 +250,9 @@ class Roster:
 
     def is_retired(self, boot: int) -> bool:
         """Return whether `boot` was proven dead or drained."""
-        return boot in self._retired or (boot in self.members and self.members[boot].state == DEAD)
+        if boot in self._retired:
+            return True
+        return boot in self.members and self.members[boot].state == DEAD
 
     # --- changes of membership ----------------------------------------------------------------------------------------
 
@@ -309,7 +319,8 @@ class Roster:
         if self._detector.longest_silence_ms < least_ms:
             return {}
         up = (boot for boot, member in self.members.items() if member.state == UP and boot in self.load)
-        return {boot: silence_ms for boot in up if (silence_ms := self._detector.silence_ms(boot)) >= least_ms}
+        silences_ms = {boot: self._detector.silence_ms(boot) for boot in up}
+        return {boot: silence_ms for boot, silence_ms in silences_ms.items() if silence_ms >= least_ms}
 
     def is_replaced(self, boot: int) -> bool:
         """Return whether `boot` is silent and another member that is up has its name and address.
@@ -337,7 +348,7 @@ class Roster:
     def mark_dead(self, boot: int, evidence: str) -> None:
         """Mark `boot` as proven dead, with immediate effect (SAFETY 32)."""
         member = self.members.get(boot)
-        if member is None or not self.formed:
+        if member is None or not self.formed:  # it will not be listed as DEAD, which would keep it from joining
             self._retired[boot] = None
             while len(self._retired) > RETIRED_LIMIT:
                 del self._retired[next(iter(self._retired))]
@@ -362,7 +373,8 @@ class Roster:
             if draining:
                 self._unseen_drains[boot] = _UnseenDrain(self.map_version, self.awake_ms + DRAIN_NOTICE_MS)
             self.dirty = True
-            self._log_event("drain", member, "is being drained" if draining else "is no longer being drained")
+            text = "is being drained" if draining else "is no longer being drained"
+            self._log_event("drain", member, text)
 
     def record_installed(self, boot: int, map_version: int) -> None:
         """Record the version of the map under which `boot` has sent a heartbeat."""
@@ -419,9 +431,11 @@ class Roster:
             return liveness
         liveness = self._evaluate_all(map, now_ms)
         self._cached = None
-        if self.formed and not (has_reports or self._suspected or self._returned_ms):
+        is_calm = not (has_reports or self._suspected or self._returned_ms)
+        if self.formed and is_calm:
             detector.mark(liveness.fresh)
-            self._cached = liveness, [member for member in self.members.values() if member.state == DOWN]
+            down = [member for member in self.members.values() if member.state == DOWN]
+            self._cached = liveness, down
         return liveness
 
     def _evaluate_all(self, map: ShardMap, now_ms: float) -> LivenessVerdict:
@@ -434,11 +448,11 @@ class Roster:
         was_mass_silence = self._detector.in_mass_silence
         up = [boot for boot, member in self.members.items() if member.state == UP]
         self._log_suspects(up)
-        for boot in self._detector.find_down(
-            up, lambda candidate: self._peer_reports.is_reported(candidate, live, awake_ms)
-        ):
+        down = self._detector.find_down(up, lambda candidate: self._peer_reports.is_reported(candidate, live, awake_ms))
+        for boot in down:
             self._mark_down(boot, "down", f"silent for {self._detector.silence_ms(boot):.0f} ms")
-        if self._detector.in_mass_silence and not was_mass_silence and self._suspected_unexpectedly():
+        has_mass_silence_begun = self._detector.in_mass_silence and not was_mass_silence
+        if has_mass_silence_begun and self._suspected_unexpectedly():
             self._log.add("doubt", "most nodes stopped responding at once; waiting longer before marking them down")
         if self._client_reports:
             self._apply_client_reports(map)
@@ -448,10 +462,11 @@ class Roster:
         """Mark as DOWN the members that most peers cannot reach, and return the pairs to separate, in both orders."""
         if not self._peer_reports:
             return set()
-        if self._neighbours[0] != map.version:
-            self._neighbours = (map.version, neighbours(map))
+        if self._neighbours_version != map.version:
+            self._neighbours = neighbours(map)
+            self._neighbours_version = map.version
         responsive = {boot for boot in live if self._detector.is_responsive(boot)}
-        decisions = self._peer_reports.evaluate(live, responsive, self._neighbours[1], self.awake_ms)
+        decisions = self._peer_reports.evaluate(live, responsive, self._neighbours, self.awake_ms)
         for boot in decisions.isolated:
             self._unreachable.record(boot, PEERS, self.awake_ms)
             self._mark_down(boot, "isolated", "most of its peers cannot reach it")
@@ -494,15 +509,19 @@ class Roster:
         """Return the members with fresh heartbeats, except those that returned so recently that others may be about to
         follow.
         """
-        awake_ms = self.awake_ms
-        for boot, since_ms in list(self._returned_ms.items()):
-            if awake_ms - since_ms >= self._settings.dead_ms:
-                del self._returned_ms[boot]
+        self._forget_old_returns()
         return {
             boot
             for boot, member in self.members.items()
             if member.state == UP and self._detector.is_fresh(boot) and boot not in self._returned_ms
         }
+
+    def _forget_old_returns(self) -> None:
+        """Trust the members again that returned from DOWN at least `dead_ms` ago."""
+        awake_ms = self.awake_ms
+        for boot, since_ms in list(self._returned_ms.items()):
+            if awake_ms - since_ms >= self._settings.dead_ms:
+                del self._returned_ms[boot]
 
     def prune(self, map: ShardMap, active: Sequence[int], needed: Collection[int] = ()) -> None:
         """Remove the members that no shard refers to, if they are drained or have been dead or down for a long time.
@@ -512,34 +531,40 @@ class Roster:
         awake_ms = self.awake_ms
         self._probations.prune(awake_ms)
         self._unseen_drains = {boot: drain for boot, drain in self._unseen_drains.items() if awake_ms < drain.until_ms}
-        limit_ms = {DEAD: FORGET_DEAD_MS, DOWN: FORGET_DOWN_MS, UP: float("inf")}
-        dead = [boot for boot, member in self.members.items() if member.state == DEAD]
-        surplus = frozenset(dead[:-DEAD_LIMIT])
-        old = [
-            boot
-            for boot, member in self.members.items()
-            if boot in surplus
-            or awake_ms - self._since_ms[boot] >= limit_ms[member.state]
-            or (member.draining and member.state == UP and boot not in self._unseen_drains)
-        ]
+        old = self._due_for_removal()
         if not old:
             return
         held = referenced(map, active)
-        for member in [
-            member for member in self.members.values() if member.former_boots and held.isdisjoint(member.former_boots)
-        ]:
-            self.members[member.boot] = member._replace(former_boots=())
-            self.dirty = True
+        for member in list(self.members.values()):
+            if member.former_boots and held.isdisjoint(member.former_boots):
+                self.members[member.boot] = member._replace(former_boots=())
+                self.dirty = True
         for boot in old:
             member = self.members[boot]
+            if boot in held or boot in needed:
+                continue
             # A node that is up may hold the only copy of the data of an earlier process that a shard refers to.
-            if boot in held or boot in needed or (member.state == UP and not held.isdisjoint(member.former_boots)):
+            if member.state == UP and not held.isdisjoint(member.former_boots):
                 continue
             if member.state != DOWN:
                 self._retired[boot] = None
             if member.state == UP:
                 self._log_event("drained", member, "is drained and leaves the cluster")
             self.remove(boot)
+
+    def _due_for_removal(self) -> list[int]:
+        """Return the members that should leave the roster as soon as no shard needs them."""
+        awake_ms = self.awake_ms
+        limit_ms = {DEAD: FORGET_DEAD_MS, DOWN: FORGET_DOWN_MS, UP: float("inf")}
+        dead = [boot for boot, member in self.members.items() if member.state == DEAD]
+        surplus = frozenset(dead[:-DEAD_LIMIT])
+        due = []
+        for boot, member in self.members.items():
+            is_long_gone = awake_ms - self._since_ms[boot] >= limit_ms[member.state]
+            knows_of_drain = member.draining and member.state == UP and boot not in self._unseen_drains
+            if boot in surplus or is_long_gone or knows_of_drain:
+                due.append(boot)
+        return due
 
     def candidates(self) -> list[Member]:
         """Return the nodes that can take part in forming the cluster."""
@@ -557,13 +582,13 @@ class Roster:
             if self.awake_ms >= until_ms:
                 del self._probation_ms[boot]
         newest = {member.name: member for member in self.members.values() if member.state == UP}
-        return [
-            member
-            for member in newest.values()
-            if not member.draining
-            and member.boot not in self.stopping
-            and (on_probation or member.boot not in self._probation_ms)
-        ]
+        eligible = []
+        for member in newest.values():
+            if member.draining or member.boot in self.stopping:
+                continue
+            if on_probation or member.boot not in self._probation_ms:
+                eligible.append(member)
+        return eligible
 
     def end_probations(self) -> None:
         """End the probation of all members."""

@@ -61,7 +61,11 @@ class TableSync(Generic[T]):
             self._digests = {boot: digest for boot, digest in self._digests.items() if boot in members}
         if not self.is_decided:
             up = [boot for boot, member in members.items() if member.state == UP]
-            self.is_decided = bool(up) and all(self._digests.get(boot) == self.table.digest for boot in up)
+            self.is_decided = bool(up) and self._is_announced_by_all(up)
+
+    def _is_announced_by_all(self, boots: list[int]) -> bool:
+        """Return whether these members have the manager's table, and so know no change that it lacks."""
+        return all(self._digests.get(boot) == self.table.digest for boot in boots)
 
     def unconfirmed(self, members: Mapping[int, Member]) -> list[Member]:
         """Return the members that may be running with another table."""
