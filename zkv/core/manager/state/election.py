@@ -162,7 +162,10 @@ class Election:
         """
         if now_ms < self.next_wake_ms:
             return None
-        self._in_flight = self._as_leader(now_ms) if self.leads else self._as_standby(now_ms, leaderless_ms)
+        if self.leads:
+            self._in_flight = self._as_leader(now_ms)
+        else:
+            self._in_flight = self._as_standby(now_ms, leaderless_ms)
         if self._in_flight is not None:
             self._requested_ms = now_ms
         return self._in_flight
@@ -197,16 +200,32 @@ class Election:
         is_same = (head.leader, head.serial) == (former.leader, former.serial)
         self._same_head_ms = min(self._same_head_ms, now_ms) if is_same else now_ms
         self._same_leader_ms = min(self._same_leader_ms, now_ms) if head.leader == former.leader else now_ms
-        if self.leads and self._writing and (head.leader, head.serial) == (self._boot, self._writing.head.serial):
+        if self.leads and self._writing and self._shows_swap(head, self._writing):
             self._written(self._writing)
-        elif not (self.leads and is_same):
-            is_unbroken = now_ms - self._seen_ms < self.takeover_ms and not self.leads
-            self.is_sure = is_unbroken and head.is_sure and (self.is_sure if is_same else head.serial > former.serial)
-            self._seen_ms = self._requested_ms
-            self._stand_by()
+            return
+        if self._still_leads(is_same_head=is_same):
+            return
+        has_polled_without_gap = now_ms - self._seen_ms < self.takeover_ms and not self.leads
+        if not has_polled_without_gap or not head.is_sure:
+            self.is_sure = False
+        elif not is_same:
+            self.is_sure = head.serial > former.serial  # it has seen a sure leader write
+        self._seen_ms = self._requested_ms
+        self._stand_by()
+
+    def _shows_swap(self, head: HeadPage, write: _Write) -> bool:
+        """Return whether `head` proves that a swap of this manager was applied (SAFETY 40)."""
+        return head.leader == self._boot and head.serial == write.head.serial
+
+    def _still_leads(self, *, is_same_head: bool) -> bool:
+        """Return whether this manager leads and no other has claimed leadership, so that it may swap (SAFETY 39)."""
+        return self.leads and is_same_head
 
     def _stand_by(self) -> None:
-        self.leads, self._writing, self._waiting, self.writes = False, None, {}, self.durable
+        self.leads = False
+        self._writing = None
+        self._waiting = {}
+        self.writes = self.durable
 
     def _written(self, write: _Write) -> None:
         self.leads = True
@@ -221,7 +240,8 @@ class Election:
             return StoreRead(whole=False)
         if self._writing is None:
             serial = self.head.serial + 1
-            head = HeadPage(self._boot, serial, serial if self._waiting else self.head.changed, is_sure=self.is_sure)
+            changed = serial if self._waiting else self.head.changed
+            head = HeadPage(self._boot, serial, changed, is_sure=self.is_sure)
             self._writing = _Write(head, self._waiting, self.writes, now_ms)
             self._waiting = {}
         return self._swap(self._writing.head, self._writing.pages)
@@ -231,12 +251,18 @@ class Election:
             is_old = head_of(self.pages).changed != self.head.changed
             return StoreRead(whole=is_old and now_ms - self._whole_ms >= REREAD_MS)
         if self._is_vacant(leaderless_ms):
-            return self._as_leader(now_ms) if self._is_whole else StoreRead(whole=True)
+            if not self._has_current_pages():
+                return StoreRead(whole=True)
+            return self._as_leader(now_ms)
         if not self._has_registered and self._endpoint not in self.head.managers:
             return self._swap(self.head, {})
         self._version = None
         self._due_ms = self._requested_ms + self.takeover_ms / POLLS_PER_TIMEOUT
         return None
+
+    def _has_current_pages(self) -> bool:
+        """Return whether `pages` has everything that earlier leaders wrote, as a claim requires (SAFETY 39)."""
+        return self._is_whole
 
     def _is_vacant(self, leaderless_ms: float) -> bool:
         """Return whether this standby may claim leadership.
@@ -244,15 +270,14 @@ class Election:
         The decision uses the time at which the last read was sent, because the reply may have waited while this process
         was paused.
         """
-        return (
-            self.head.leader in (0, self._boot)
-            or self._requested_ms - self._same_head_ms >= self.takeover_ms
-            or self._requested_ms
-            >= max(
-                leaderless_ms + LEADERLESS_FRACTION * self.takeover_ms,
-                self._same_leader_ms + NEW_LEADER_GRACE * self.takeover_ms,
-            )
-        )
+        if self.head.leader in (0, self._boot):
+            return True  # no other manager claims to lead
+        if self._requested_ms - self._same_head_ms >= self.takeover_ms:
+            return True  # the leader has stopped renewing
+        # The leader still renews, but most nodes may be unable to reach it.
+        search_ends_ms = leaderless_ms + LEADERLESS_FRACTION * self.takeover_ms
+        grace_ends_ms = self._same_leader_ms + NEW_LEADER_GRACE * self.takeover_ms
+        return self._requested_ms >= max(search_ends_ms, grace_ends_ms)
 
     def _swap(self, head: HeadPage, pages: Pages) -> Swap:
         assert self._version is not None

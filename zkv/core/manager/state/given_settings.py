@@ -11,9 +11,10 @@ former values therefore does not bring them back when it takes over.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 from zkv.core.manager.effects import StoredState
 from zkv.core.settings import (
@@ -36,7 +37,8 @@ class GivenSettings:
 
     def __init__(self, config: ManagerConfig) -> None:
         self._config = config
-        given = config.given.difference(config.keep.split(",") if config.amend else ())
+        kept = config.keep.split(",") if config.amend else ()
+        given = config.given.difference(kept)
         self._values = {name: value for name, value in config.cluster.to_wire().items() if name in given}
         self._pending = frozenset(self._values if config.amend else ())
         """The settings that this process may still amend."""
@@ -47,12 +49,15 @@ class GivenSettings:
 
     def observe(self, durable: StoredState) -> None:
         """Stop amending the settings whose given values have reached the state store."""
-        recorded = (durable.given or {}) if self._config.amends_changes_only else {}
-        self._pending = frozenset(
-            name
-            for name in self._pending
-            if self._values[name] not in (getattr(durable.intended, name), recorded.get(name) if name in LIVE else None)
-        )
+        recorded: Mapping[str, Any] = {}
+        if self._config.amends_changes_only:
+            recorded = durable.given or {}
+
+        def is_stored(name: str) -> bool:
+            recorded_value = recorded.get(name) if name in LIVE else None
+            return self._values[name] in (getattr(durable.intended, name), recorded_value)
+
+        self._pending = frozenset(name for name in self._pending if not is_stored(name))
 
     def explain(self, stored: StoredState) -> list[str]:
         """Return a sentence for each setting that differs from what the operator would expect."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from zkv import __version__
 from zkv.core.manager.effects import Effect, Persist, Send, StoredState
@@ -36,6 +36,13 @@ ANNOUNCE_MS: Final = 1000.0
 """Interval at which the leader publishes the endpoints of all managers."""
 _PULL: Final = bytes((wire.LEADER_PULL,))
 """The kind byte of a LEADER_PULL, which `step` compares with byte 3 of a frame to avoid decoding its header."""
+
+
+class _Search(NamedTuple):
+    """When a member began to look for a leader, and when it last asked."""
+
+    since_ms: float
+    last_ms: float
 
 
 class Leadership:
@@ -61,8 +68,8 @@ class Leadership:
         """The newest map that is known to be durable."""
         self._held: deque[tuple[int, ShardMap, list[Effect]]] = deque()
         """Held output: the number of writes that must be durable first, the map at that point, and the effects."""
-        self._leader_requests: dict[int, tuple[float, float]] = {}
-        """By member, when it began to look for a leader and when it last asked."""
+        self._leader_requests: dict[int, _Search] = {}
+        """By boot id, the members that are looking for a leader."""
         self._map_limiter = TokenBuckets(burst=3, every_ms=500.0)
         self._announce_ms = -inf
         self.next_wake_ms = -inf
@@ -93,18 +100,19 @@ class Leadership:
             self.manager.placement.offer(layout)
         manager = self.manager if election.is_confirmed(now_ms) else None
         if manager is not None:
-            ours = [received for received in frames if received[1][wire.KIND_SLICE] != _PULL]
-            frames = [received for received in frames if received[1][wire.KIND_SLICE] == _PULL]
+            ours = [(route, frame) for route, frame in frames if frame[wire.KIND_SLICE] != _PULL]
+            frames = [(route, frame) for route, frame in frames if frame[wire.KIND_SLICE] == _PULL]
             self._hold(manager, manager.step(ours, now_ms, probes, wall_ms))
         effects = self._release()
         effects += self._reply_directly(frames, now_ms, leads=manager is not None)
         if manager is not None and now_ms >= self._announce_ms:
             self._announce_ms = now_ms + ANNOUNCE_MS
             effects += manager.broadcast(self._leader_frame(0, leads=True))
-        request = (
-            election.request(now_ms, self._leaderless_since_ms(now_ms)) if now_ms >= election.next_wake_ms else None
-        )
-        self.next_wake_ms = min(election.next_wake_ms, manager.next_wake_ms if manager else now_ms + ANNOUNCE_MS)
+        request = None
+        if now_ms >= election.next_wake_ms:
+            request = election.request(now_ms, self._leaderless_since_ms(now_ms))
+        own_wake_ms = manager.next_wake_ms if manager else now_ms + ANNOUNCE_MS
+        self.next_wake_ms = min(election.next_wake_ms, own_wake_ms)
         return effects, request
 
     def _on_store_reply(self, reply: StoreReply, now_ms: float) -> None:
@@ -115,7 +123,8 @@ class Leadership:
             self._pages = StatePages(election.pages)
             stored = self._pages.stored
             if stored is not None:
-                self._map, self._settings = stored.map, stored.settings
+                self._map = stored.map
+                self._settings = stored.settings
                 election.takeover_ms = TAKEOVER_FACTOR * stored.settings.dead_ms
                 self.durable = stored
         if not election.leads:
@@ -130,7 +139,8 @@ class Leadership:
             self.durable = self._pages.stored
 
     def _hold(self, manager: Manager, effects: list[Effect]) -> None:
-        self.election.is_sure = bool(manager.map.version) and (manager.recovery.is_done or manager.recovery.is_sure)
+        has_newest_map = manager.recovery.is_done or manager.recovery.is_sure
+        self.election.is_sure = bool(manager.map.version) and has_newest_map
         pages = self._pages.write(effects)
         if pages:
             self.election.write(pages)
@@ -141,10 +151,18 @@ class Leadership:
 
     def _release(self) -> list[Effect]:
         free: list[Effect] = []
-        while self._held and self._held[0][0] <= self.election.durable:
-            _, self._map, effects = self._held.popleft()
+        while self._held:
+            writes, map, effects = self._held[0]
+            if not self._are_durable(writes):
+                break
+            self._held.popleft()
+            self._map = map
             free += [effect for effect in effects if not isinstance(effect, Persist)]
         return free
+
+    def _are_durable(self, writes: int) -> bool:
+        """Return whether the state store has the first `writes` writes, so that peers may learn of them (SAFETY 39)."""
+        return writes <= self.election.durable
 
     def _reply_directly(self, frames: Sequence[tuple[bytes, bytes]], now_ms: float, *, leads: bool) -> list[Effect]:
         """Reply to the frames that are not passed to a `Manager`, once per connection."""
@@ -155,7 +173,8 @@ class Leadership:
                 header = wire.decode_header(frame)
             except wire.Malformed:
                 self.rejections.add(route, frame, now_ms)
-                if route and (refusal := protocol_refusal(frame)):
+                refusal = protocol_refusal(frame) if route else None
+                if refusal:
                     replies[route, wire.REFUSED] = refusal
                 continue
             if not route:
@@ -167,22 +186,27 @@ class Leadership:
             if header.sender in map.members and not isinstance(route, ClientRoute):
                 if not leads:
                     self._record_leader_request(header.sender, now_ms)
-            elif (
-                header.kind == wire.HELLO
-                and self.election.trouble
-                and map.version
-                and self._map_limiter.take(route, now_ms)
-            ):
+            elif header.kind == wire.HELLO and self._may_send_map(route, now_ms):
                 start = wire.encode_header(wire.MAP, map.cluster, self._boot, header.sender, map.version)
                 replies[route, wire.MAP] = start + wire.pack(map.to_wire())
         return [Send(route, frame) for (route, _), frame in replies.items()]
+
+    def _may_send_map(self, route: bytes, now_ms: float) -> bool:
+        """Return whether a client gets the last known map. If so, this counts against its rate limit."""
+        if not self.election.trouble:
+            return False  # the state store works, so the client can get the map from a leader
+        if not self._map.version:
+            return False
+        return self._map_limiter.take(route, now_ms)
 
     def _leader_frame(self, target: int, *, leads: bool) -> bytes:
         message = Leader(leads, self.election.head.managers, self.election.trouble[: wire.REASON_CHARS])
         return encode(message, self._map.cluster, self._boot, target, 0)
 
     def _record_leader_request(self, boot: int, now_ms: float) -> None:
-        self._leader_requests[boot] = self._leader_requests.get(boot, (now_ms,))[0], now_ms
+        search = self._leader_requests.get(boot)
+        since_ms = now_ms if search is None else search.since_ms
+        self._leader_requests[boot] = _Search(since_ms, now_ms)
 
     def _leaderless_since_ms(self, now_ms: float) -> float:
         """Return since when more than half of the members that are up have been looking for a leader without
@@ -191,7 +215,9 @@ class Leadership:
         if not self._leader_requests:
             return inf
         lately_ms = now_ms - 3 * max(POLL_MS, self._settings.heartbeat_ms)
-        self._leader_requests = {boot: times for boot, times in self._leader_requests.items() if times[1] > lately_ms}
+        self._leader_requests = {
+            boot: search for boot, search in self._leader_requests.items() if search.last_ms > lately_ms
+        }
         up = [boot for boot, member in self._map.members.items() if member.state == UP] or self._map.living
-        since_ms = sorted(self._leader_requests[boot][0] for boot in up if boot in self._leader_requests)
+        since_ms = sorted(self._leader_requests[boot].since_ms for boot in up if boot in self._leader_requests)
         return since_ms[len(up) // 2] if len(since_ms) > len(up) // 2 else inf

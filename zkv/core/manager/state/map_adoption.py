@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from collections.abc import Set as AbstractSet
+from dataclasses import replace
 from typing import Any
 
 from zkv.core.manager.cluster_state import ClusterState
@@ -33,12 +34,10 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.access import CLIENT_TO_MANAGER
 from zkv.core.protocol.messages import Join, Welcome, read
 from zkv.core.protocol.wire import Header, Malformed
-from zkv.core.quotas import PolicyTable
 from zkv.core.settings import LIVE, ClusterSettings
 from zkv.core.shardmap import DEAD, MAX_ADOPTED_VERSION, ShardMap
 from zkv.core.text import short_version
 from zkv.core.timers import timers_after
-from zkv.core.users import UserTable
 
 
 class MapAdoption:
@@ -97,7 +96,8 @@ class MapAdoption:
             self._record_known_map(state, header)
             return True
         if not is_harmless and version <= MAX_ADOPTED_VERSION:
-            diverged.record(header, state.map, read(Join, frame) if header.kind == wire.JOIN else None, awake_ms)
+            join = read(Join, frame) if header.kind == wire.JOIN else None
+            diverged.record(header, state.map, join, awake_ms)
             state.recovery.record_newer_map(boot, awake_ms)
             if diverged.is_comparison_due(boot, awake_ms):
                 self._foreign.request_map(route, header, state.now_ms)
@@ -105,8 +105,10 @@ class MapAdoption:
         if is_decided:
             if version < state.map.version and header.kind in (wire.JOIN, wire.MAP_PULL):
                 self._outbox.send_map(route, boot)
-        elif version > state.map.version and (header.kind != wire.JOIN or boot in state.roster.members):
-            return True
+        elif version > state.map.version:
+            would_add_member = header.kind == wire.JOIN and boot not in state.roster.members
+            if not would_add_member:
+                return True
         if header.kind == wire.JOIN and (is_decided or not takes_settings(version, state.map)):
             # It may already be a member in its own map. Its next HELLO gets the time.
             self._outbox.reply_deferred(route, boot, Welcome)
@@ -159,13 +161,17 @@ class MapAdoption:
             state.placement.text,
             state.resets,
             factors=state.pressure.factors,
-            features=self._features.enabled if is_same_cluster else frozenset(),
-            anchor=state.clock.anchor if is_same_cluster else None,
-            users=state.users.table if is_same_cluster else UserTable(),
-            backups=state.backups.stored if is_same_cluster else (),
-            policies=state.policies.table if is_same_cluster else PolicyTable(),
-            departures=state.departures.stored if is_same_cluster else (),
         )
+        if is_same_cluster:
+            adopted = replace(
+                adopted,
+                features=self._features.enabled,
+                anchor=state.clock.anchor,
+                users=state.users.table,
+                backups=state.backups.stored,
+                policies=state.policies.table,
+                departures=state.departures.stored,
+            )
         self._on_adopt(adopted)
         replaced = f"map {short_version(old.version)}" if old.version else "the lost state"
         text = f"adopted map {short_version(new.version)} from a member, replacing {replaced}"

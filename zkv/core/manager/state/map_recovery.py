@@ -86,9 +86,7 @@ class MapRecovery:
         self._awake_ms = awake_ms
         missing = self._missing(members)
         self._stuck = False
-        if awake_ms < self._awaits_until_ms and any(
-            awake_ms - ms < NEWER_MAP_SILENCE_MS for ms in self._ahead_ms.values()
-        ):
+        if self._awaits_newer_map(awake_ms):
             return False
         if self.listens_for_any_member(members):
             return False
@@ -96,14 +94,27 @@ class MapRecovery:
             given_up = (DOWN, DEAD) if self._cluster_survived(members) else (DOWN,)
             if any(members[boot].state not in given_up for boot in missing):
                 return False
-            heard = len(self._heard.intersection(self._expected))
-            # Half of the members are enough to confirm the manager's own map. An adopted map needs a majority.
-            self._stuck = not heard if self.is_sure else 2 * heard < heard + len(missing) + self.adopted
+            self._stuck = not self._has_heard_enough(len(missing))
             if self._stuck:
                 return False
         self.heard_all = not missing
         self.is_done = True
         return True
+
+    def _awaits_newer_map(self, awake_ms: float) -> bool:
+        """Return whether a node has recently shown a newer map, and the wait for such maps has not run out."""
+        if awake_ms >= self._awaits_until_ms:
+            return False
+        return any(awake_ms - shown_ms < NEWER_MAP_SILENCE_MS for shown_ms in self._ahead_ms.values())
+
+    def _has_heard_enough(self, missing: int) -> bool:
+        """Return whether enough members have confirmed the map for the manager to do without `missing` others."""
+        heard = len(self._heard.intersection(self._expected))
+        if self.is_sure:
+            return heard > 0
+        if self.adopted:
+            return heard > missing  # an adopted map needs a majority
+        return heard >= missing  # half of the members are enough to confirm the manager's own map
 
     def listens_for_any_member(self, members: Mapping[int, Member]) -> bool:
         """Return whether the manager is in the wait of `NO_MEMBERS_WAIT_MS`."""
@@ -117,20 +128,23 @@ class MapRecovery:
         silent member.
         """
         living = sum(boot in self._heard and boot in members and members[boot].state == UP for boot in self._expected)
-        return 2 * living > (0 if self.is_sure else len(self._expected))
+        if self.is_sure:
+            return living > 0
+        return 2 * living > len(self._expected)
 
     def _missing(self, members: Mapping[int, Member]) -> list[int]:
         """Return the members that have not been heard yet but still may be. This includes dead members that may restart
         with a map on disk.
         """
         returning = self._awake_ms < RESTART_WAIT_MS
-        return [
-            boot
-            for boot in self._expected
-            if boot not in self._heard
-            and boot in members
-            and (members[boot].state != DEAD or (returning and members[boot].disk))
-        ]
+        missing = []
+        for boot in self._expected:
+            if boot in self._heard or boot not in members:
+                continue
+            may_restart = returning and members[boot].disk
+            if members[boot].state != DEAD or may_restart:
+                missing.append(boot)
+        return missing
 
     @property
     def heard_any(self) -> bool:

@@ -96,7 +96,10 @@ class StatePages:
 
     def amend(self, changes: Mapping[str, Any]) -> dict[str, bytes]:
         """Change settings of the stored cluster, if there is one, and return the pages that this changes."""
-        if self.stored is None or (settings := self.stored.intended.amended(changes)) == self.stored.intended:
+        if self.stored is None:
+            return {}
+        settings = self.stored.intended.amended(changes)
+        if settings == self.stored.intended:
             return {}
         self.stored = self.stored.intending(settings)
         return self.write([Persist(None)])
@@ -175,10 +178,10 @@ def _changed_pages(stored: StoredState, persist: Persist) -> dict[str, Any]:
             pages["policies"] = stored.policies.packed
     if persist.created or delta.members or delta.removed:
         pages["members"] = ShardMap(0, 0, map.members, ()).to_wire()
-    for page in {number // PAGE_SHARDS for number in (range(len(map.shards)) if persist.created else delta.shards)}:
-        pages[f"shards/{page}"] = ShardMap(
-            0, 0, {}, map.shards[page * PAGE_SHARDS : (page + 1) * PAGE_SHARDS]
-        ).to_wire()
+    changed_shards = range(len(map.shards)) if persist.created else delta.shards
+    for page in {number // PAGE_SHARDS for number in changed_shards}:
+        entries = map.shards[page * PAGE_SHARDS : (page + 1) * PAGE_SHARDS]
+        pages[f"shards/{page}"] = ShardMap(0, 0, {}, entries).to_wire()
     return pages
 
 
@@ -211,7 +214,8 @@ def _read(pages: Pages) -> StoredState:
             "start the manager with the version that the other members run"
         )
     settings = ClusterSettings.from_wire(about["settings"])
-    firsts = range(0, settings.shards if about["version"] else 0, PAGE_SHARDS)
+    shard_count = settings.shards if about["version"] else 0  # a cluster has no shards until it has formed
+    firsts = range(0, shard_count, PAGE_SHARDS)
     shards = [shard for first in firsts for shard in ShardMap.from_wire(body(f"shards/{first // PAGE_SHARDS}")).shards]
     members = ShardMap.from_wire(body("members")).members
     events = [OperatorEvent(*row) for name in pages if name.startswith("events/") for row in body(name)]
@@ -220,17 +224,19 @@ def _read(pages: Pages) -> StoredState:
         about["id"],
         settings,
         ShardMap(about["id"], about["version"], members, tuple(shards), tuple(about["line"]), timers),
-        about["layout"],
-        about["resets"],
-        tuple(sorted(events, key=lambda event: event.number)[-EVENTS_KEPT:]),
-        {number: frozenset(boots) for number, boots in about["filled"]},
-        about["factors"],
-        enabled,
-        anchor and Anchor(*anchor),
-        UserTable.unpacked(body("users")) if about.get("has_users") else UserTable(),
-        tuple(StoredBackup(BackupReport.from_wire(report), since_ms) for report, since_ms in about.get("backups", ())),
-        PolicyTable.unpacked(body("policies")) if about.get("has_policies") else PolicyTable(),
-        _unpack_departures(about["departures"]) if "departures" in about else (),
+        layout=about["layout"],
+        resets=about["resets"],
+        events=tuple(sorted(events, key=lambda event: event.number)[-EVENTS_KEPT:]),
+        backfilled={number: frozenset(boots) for number, boots in about["filled"]},
+        factors=about["factors"],
+        features=enabled,
+        anchor=Anchor(*anchor) if anchor else anchor,
+        users=UserTable.unpacked(body("users")) if about.get("has_users") else UserTable(),
+        backups=tuple(
+            StoredBackup(BackupReport.from_wire(report), since_ms) for report, since_ms in about.get("backups", ())
+        ),
+        policies=PolicyTable.unpacked(body("policies")) if about.get("has_policies") else PolicyTable(),
+        departures=_unpack_departures(about["departures"]) if "departures" in about else (),
         given=dict(about["given"]) if "given" in about else None,
         stops=tuple(StoredStop(boot, tuple(map(tuple, places))) for boot, places in about.get("stops", ())),
         wanted_timers=Timers(*about["wanted_timers"]) if "wanted_timers" in about else None,

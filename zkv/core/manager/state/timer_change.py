@@ -31,7 +31,8 @@ class TimerChange:
 
     def follow(self, map: ShardMap) -> None:
         """Take the timers of `map`, and begin to wait until its members have it."""
-        self._timers, self._version = map.timers or self._timers, map.version
+        self._timers = map.timers or self._timers
+        self._version = map.version
         self._behind = map.living
         """The members that may still use earlier timers."""
         self._leases_end_ms = inf
