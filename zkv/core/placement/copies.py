@@ -94,7 +94,9 @@ class Copies:
         pool = [1 + zone if own[zone] else 0 for zone in self.zone]
         spare = [Fraction()] * (1 + len(totals))
         for node, number in enumerate(pool):
-            spare[number] += ideals[node] - self.low[node] - self.rounds_up(node)
+            spare[number] += ideals[node] - self.low[node]
+            if self.rounds_up(node):
+                spare[number] -= 1
         return pool, [int(number) for number in spare]
 
     def rounds_up(self, node: int) -> bool:
@@ -103,11 +105,15 @@ class Copies:
 
     def room(self, node: int) -> int:
         """Return how many copies the node should receive; zero or less means none."""
-        return (self.high if self.spare[self.pool[node]] > 0 else self.low)[node] - len(self.held[node])
+        may_round_up = self.spare[self.pool[node]] > 0
+        wanted = self.high[node] if may_round_up else self.low[node]
+        return wanted - len(self.held[node])
 
     def excess(self, node: int) -> int:
         """Return how many copies the node should give up; zero or less means none."""
-        return len(self.held[node]) - (self.low if self.spare[self.pool[node]] < 0 else self.high)[node]
+        must_round_down = self.spare[self.pool[node]] < 0
+        allowed = self.low[node] if must_round_down else self.high[node]
+        return len(self.held[node]) - allowed
 
     def primary_deficit(self, node: int) -> float:
         """Return how many more shards the node should be primary of; negative if it has too many."""
@@ -170,17 +176,19 @@ class Copies:
             self.leaderless.add(shard)
         if donor != NO_NODE:
             members = tuple(member for member in members if member != donor)
-            self.spare[self.pool[donor]] += self.rounds_up(donor)
+            rounded_up = self.rounds_up(donor)
             del self.held[donor][shard]
-            self.spare[self.pool[donor]] -= self.rounds_up(donor)
+            if rounded_up and not self.rounds_up(donor):
+                self.spare[self.pool[donor]] += 1
         if receiver != NO_NODE:
             for member in members:
                 self.peers(member).add(receiver)
             self.peers(receiver).update(members)
             members = (*members, receiver)
-            self.spare[self.pool[receiver]] += self.rounds_up(receiver)
+            rounded_up = self.rounds_up(receiver)
             self.held[receiver][shard] = None
-            self.spare[self.pool[receiver]] -= self.rounds_up(receiver)
+            if not rounded_up and self.rounds_up(receiver):
+                self.spare[self.pool[receiver]] -= 1
         self.members[shard] = members
         self.changed.add(shard)
 

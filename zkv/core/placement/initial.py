@@ -118,7 +118,10 @@ def initial_placement(
         length = shards - done if layer == layers - 1 else shards // layers // len(nodes) * len(nodes)
         runs += _lay_out(_order(nodes, replicas, layer), parts, replicas, done, length)
         done += length
-    leads = [dict.fromkeys(run.members if everyone_leads else run.entering or run.members, 0) for run in runs]
+    leads = []
+    for run in runs:
+        leaders = run.members if everyone_leads or not run.entering else run.entering
+        leads.append(dict.fromkeys(leaders, 0))
     weights = [Fraction(node.weight) for node in nodes]
     scale = shards / sum(weights, Fraction())
     _assign_primaries(runs, leads, [weight * scale for weight in weights])
@@ -179,7 +182,9 @@ def hosts_of(nodes: Sequence[Candidate], replicas: int) -> Hosts:
     several = len({node.host for node in nodes}) > 1
     found: dict[str, dict[str | int, list[int]]] = {}
     for index, node in enumerate(nodes):
-        found.setdefault(node.zone, {}).setdefault(node.host if several and node.host else index, []).append(index)
+        host_key = node.host if several and node.host else index
+        zone_hosts = found.setdefault(node.zone, {})
+        zone_hosts.setdefault(host_key, []).append(index)
     zones = {zone: list(found[zone].values()) for zone in sorted(found)}
     limits = zone_limits([len(host) for hosts in zones.values() for host in hosts], replicas)
     return Hosts(zones, max(most for _, most in limits))
@@ -319,10 +324,16 @@ def balance_primaries(
         for member in members:
             sets_of[member].append(number)
     for node in range(len(ideals)):
-        while counts[node] < low[node] and (seen := _shift(node, 1, low, counts, leads, sets, sets_of)):
+        while counts[node] < low[node]:
+            seen = _shift(node, 1, low, counts, leads, sets, sets_of)
+            if not seen:
+                break
             yield seen
     for node in range(len(ideals)):
-        while counts[node] > high[node] and (seen := _shift(node, -1, high, counts, leads, sets, sets_of)):
+        while counts[node] > high[node]:
+            seen = _shift(node, -1, high, counts, leads, sets, sets_of)
+            if not seen:
+                break
             yield seen
 
 

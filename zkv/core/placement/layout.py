@@ -81,9 +81,13 @@ def _shards(body: dict[str, Any], nodes: frozenset[str]) -> tuple[tuple[str, ...
     found: dict[int, tuple[str, ...]] = {}
     for key, value in body.items():
         match = _RANGE.fullmatch(key)
-        first, last = (int(match[1]), int(match[2] or match[1])) if match else (0, -1)
+        invalid = f'"{key}" is neither a shard number nor a range like 4-7'
+        if not match:
+            raise LayoutError(invalid)
+        first = int(match[1])
+        last = int(match[2] or match[1])
         if first > last:
-            raise LayoutError(f'"{key}" is neither a shard number nor a range like 4-7')
+            raise LayoutError(invalid)
         if last >= SHARD_LIMIT:
             raise LayoutError(f'"{key}" is out of range: shard numbers must be below {SHARD_LIMIT}')
         names = _names(f'shard "{key}"', value)

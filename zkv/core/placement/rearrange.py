@@ -147,13 +147,18 @@ def _trim(copies: Copies) -> Iterator[None]:
     """Drop copies, from the fullest nodes first, until the remaining copies of each shard satisfy all limits."""
     surplus = {members: bool(_surplus(copies, members)) for members in set(copies.members)}
     for shard, members in enumerate(copies.origin):
-        while surplus[members] and (choice := _surplus(copies, copies.members[shard])):
+        if not surplus[members]:
+            continue
+        while choice := _surplus(copies, copies.members[shard]):
             # Break ties towards the last replica, because the first is the primary.
             donor = max(reversed(choice), key=lambda member: len(copies.held[member]) - copies.ideals[member])
             copies.move(shard, donor, NO_NODE)
             yield
     # Where dropping a different copy would have been better, exchange the two, which costs nothing.
-    while copies.changed and (path := _find_chain(copies, None, _FREE)) and not _repeats_shard(path):
+    while copies.changed:
+        path = _find_chain(copies, None, _FREE)
+        if not path or _repeats_shard(path):
+            break
         _apply_chain(copies, path)
         yield
 
@@ -227,15 +232,19 @@ def _pick_emptiest(copies: Copies, shard: int, heaps: Sequence[list[tuple[int, i
     blocked: list[tuple[int, int]] = []
     found = NO_NODE
     fitting = [heaps[zone] for zone in copies.open_zones(shard, NO_NODE)]
-    while found == NO_NODE and (heap := min(filter(None, fitting), default=None)):
+    while found == NO_NODE:
+        heap = min(filter(None, fitting), default=None)
+        if heap is None:
+            break
         room, node = heapq.heappop(heap)
         if copies.room(node) == -room:
             blocked.append((room, node))
-            found = node if copies.fits(shard, node) else NO_NODE
+            if copies.fits(shard, node):
+                found = node
         elif copies.room(node) > 0:
             heapq.heappush(heap, (-copies.room(node), node))
-    for entry in blocked:
-        heapq.heappush(heaps[copies.zone[entry[1]]], entry)
+    for room, node in blocked:
+        heapq.heappush(heaps[copies.zone[node]], (room, node))
     return found
 
 
@@ -250,9 +259,8 @@ def _balance_copies(copies: Copies) -> Iterator[None]:
             for donor in _order_donors(copies, receiver, donors):
                 amount = min(copies.excess(donor), copies.room(receiver), part)
                 if amount > 0 and (donor, copies.zone[receiver]) not in blocked:
-                    if not _transfer(copies, donor, receiver, amount) and _is_zone_blocked(
-                        copies, donor, copies.zone[receiver]
-                    ):
+                    has_moved = _transfer(copies, donor, receiver, amount)
+                    if not has_moved and _is_zone_blocked(copies, donor, copies.zone[receiver]):
                         blocked.add((donor, copies.zone[receiver]))
                 elif copies.room(receiver) <= 0:
                     break
@@ -261,7 +269,9 @@ def _balance_copies(copies: Copies) -> Iterator[None]:
     while any(copies.excess(node) > 0 for node in nodes) or any(copies.room(node) > 0 for node in nodes):
         path = _move_along_chain(copies)
         yield
-        while is_large(len(nodes), len(copies.members)) and (path := _repeat_chain(copies, path)):
+        if not is_large(len(nodes), len(copies.members)):
+            continue
+        while path := _repeat_chain(copies, path):
             _apply_chain(copies, path)
             yield
 
@@ -271,8 +281,12 @@ def _repeat_chain(copies: Copies, path: Sequence[tuple[int, int, int]]) -> list[
 
     This avoids a search for each copy, which would examine most shards.
     """
-    is_joined = all(later[1] == earlier[2] for later, earlier in pairwise(path))
-    if not is_joined or copies.room(path[0][2]) <= 0 or copies.excess(path[-1][1]) <= 0:
+    is_joined = all(donor == receiver for (_, donor, _), (_, _, receiver) in pairwise(path))
+    if not is_joined:
+        return []
+    _, _, last_receiver = path[0]  # a chain lists its last move first
+    _, first_donor, _ = path[-1]
+    if copies.room(last_receiver) <= 0 or copies.excess(first_donor) <= 0:
         return []
     steps = []
     for _, donor, receiver in path:
@@ -407,7 +421,10 @@ def _find_chain(copies: Copies, lacking: int | None, passes: Sequence[bool]) -> 
                         if copies.room(receiver) > 0:
                             return _steps(came_from, receiver)
                         del left[copies.zone[receiver]][receiver]
-                        (level if free else following).append(receiver)
+                        if free:
+                            level.append(receiver)
+                        else:
+                            following.append(receiver)
         level = following
     return []
 
@@ -480,7 +497,9 @@ def _shift_primaries(copies: Copies, busy: Container[int]) -> Iterator[None]:
     for shards, old, new in zip(shards_of.values(), before, after, strict=True):
         surplus = old - Counter(new)
         successors = (Counter(new) - old).elements()
-        for shard in shards if surplus else ():
+        if not surplus:
+            continue
+        for shard in shards:
             leader = copies.members[shard][0]
             if surplus[leader] > 0:
                 surplus[leader] -= 1

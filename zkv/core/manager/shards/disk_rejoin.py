@@ -74,6 +74,17 @@ class DiskClaim(NamedTuple):
     """Whether the node keeps the copies that the map does not count on. Releases before 0.5 clear them."""
 
 
+def _was_in_sync(claim: DiskClaim, replicas: AbstractSet[int]) -> bool:
+    """Return whether the claimed data is that of one of a shard's last in-sync `replicas` (SAFETY 35)."""
+    return not replicas.isdisjoint(claim.formers)
+
+
+def _furthest_copies(positions: Mapping[int, int]) -> list[int]:
+    """Return the nodes with the newest write, given the position of each by boot id (SAFETY 37)."""
+    furthest = max(positions.values())
+    return [boot for boot, position in positions.items() if position == furthest]
+
+
 class DiskRejoin:
     """The claims of the nodes that restarted with data on disk."""
 
@@ -215,7 +226,7 @@ class DiskRejoin:
             returned = {
                 boot: claim.positions[number]
                 for boot, claim in self._claims.items()
-                if boot in fresh and number in claim.positions and not replicas.isdisjoint(claim.formers)
+                if boot in fresh and number in claim.positions and _was_in_sync(claim, replicas)
             }
             if not returned or not self._may_resume(replicas, returned, members, awake_ms):
                 continue
@@ -223,26 +234,19 @@ class DiskRejoin:
                 continue
             latest = max(returned.values(), default=0)
             complete = {boot: returned[boot] for boot in returned if self._is_complete(boot, replicas, members)}
-            if not self._has_current_copy(complete) and self._may_be_complete(replicas, members, fresh):
-                continue
-            if not self._has_current_copy(complete) and self.may_be_outdone(
-                number,
-                shard,
-                complete or returned,
-                members,
-                settings,
-                is_whole=bool(complete),
-                all_reported=all_reported,
-            ):
-                continue
-            returned = complete or returned
-            furthest = max(returned.values())
-            chosen = sorted(
-                (boot for boot in returned if returned[boot] == furthest),
-                key=lambda boot: (self._claims[boot].is_incomplete, load[boot], boot),
-            )
+            usable = complete or returned
+            if not self._has_current_copy(complete):
+                # Only backups or incomplete copies have returned, and they are the last resort.
+                if self._may_be_complete(replicas, members, fresh):
+                    continue
+                if self.may_be_outdone(
+                    number, shard, usable, members, settings, is_whole=bool(complete), all_reported=all_reported
+                ):
+                    continue
+            chosen = _furthest_copies(usable)
+            chosen.sort(key=lambda boot: (self._claims[boot].is_incomplete, load[boot], boot))
             if not complete:
-                del chosen[1:]
+                del chosen[1:]  # incomplete copies may differ even if their positions are equal
                 self.incomplete.append(number)
             load[chosen[0]] += 1
             entry = next_entry(shard, version, members, active[number], tuple(chosen))
@@ -251,7 +255,8 @@ class DiskRejoin:
             if any(self._claims[boot].is_restored for boot in chosen):
                 epoch = epoch_after_backup(epoch, wall_ms)
             changes[number] = entry._replace(epoch=epoch)
-        self.is_map_unconfirmed &= not changes
+        if changes:
+            self.is_map_unconfirmed = False
         return changes
 
     def detect_rollbacks(
@@ -263,15 +268,20 @@ class DiskRejoin:
         entries without logging them, so its disk needs only the maps from before the pause.
         """
         named = {boot for number in lost for boot in map.shards[number].replicas}
-        known = self._rolled_back = {boot: version for boot, version in self._rolled_back.items() if boot in named}
+        known = {boot: version for boot, version in self._rolled_back.items() if boot in named}
+        self._rolled_back = known
         for number in lost:
             shard = map.shards[number]
-            for _, claim in self._claims_of(number, members) if active[number] == shard.epoch else ():
+            if active[number] != shard.epoch:
+                continue  # its replicas need not have logged this entry
+            for _, claim in self._claims_of(number, members):
                 if 0 < claim.disk_version < shard.changed and not claim.is_incomplete:
                     logged = (boot for boot in claim.formers.intersection(shard.replicas) if members[boot].disk)
                     behind = (boot for boot in logged if claim.disk_version < disks.last_logged.get(boot, map.version))
                     known.update(dict.fromkeys(behind, claim.disk_version))
-        for boot, claim in self._claims.items() if known else ():
+        if not known:
+            return
+        for boot, claim in self._claims.items():
             versions = [known[former] for former in claim.formers if former in known]
             if versions:
                 self._claims[boot] = claim._replace(is_restored=True, disk_version=min(versions))

@@ -142,7 +142,10 @@ def _take_back(
                 for boot in target[shard]
                 if boot not in start[shard] and can_replace(target[shard], boot, donor, by_boot)
             ]
-            if receivers and (chain := _find_chain(target, heavy, donor, receivers, by_boot)):
+            if not receivers:
+                continue
+            chain = _find_chain(target, heavy, donor, receivers, by_boot)
+            if chain:
                 for moved, source, destination in (*chain, Relocation(shard, chain[-1].receiver, donor)):
                     target[moved] = _replaced(target[moved], source, destination)
                 changed = True

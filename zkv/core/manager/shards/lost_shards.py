@@ -182,8 +182,9 @@ def describe_offers(names: Iterable[str]) -> str:
 def remedy(names: Iterable[str]) -> str:
     """Return advice on silent nodes whose data is needed, worded as the end of a sentence."""
     known = sorted(set(names))
-    them, have = ("it", "it is") if len(known) == 1 else ("them", "they are")
-    return f"bring {them} back or, if {have} permanently gone, run zkv admin declare-dead {join_names(known, ' ')}"
+    them = "it" if len(known) == 1 else "them"
+    they_are = "it is" if len(known) == 1 else "they are"
+    return f"bring {them} back or, if {they_are} permanently gone, run zkv admin declare-dead {join_names(known, ' ')}"
 
 
 def possible_survivors(

@@ -96,8 +96,10 @@ class MemoryPressure:
         """The move of a heavy shard that is in progress."""
         self._short_ms: dict[int, float] = {}
         """By boot id, when the node became short of memory."""
-        self._stable: tuple[int, float] = (-1, 0.0)
-        """The map's version, and when the map last changed or shards were last moving."""
+        self._stable_version = -1
+        """The map's version at the last update, or -1 if the next update must restart `_stable_since_ms`."""
+        self._stable_since_ms = 0.0
+        """When the map last changed or shards were last moving."""
         self._low_usage_ms: float | None = None
         """Since when no node has needed the factors."""
         self._low_usage_wait_ms = LOW_USAGE_MS
@@ -118,13 +120,15 @@ class MemoryPressure:
         """
         self._log_changes(nodes, load)
         self._track_heavy_shards(map, nodes, load)
-        if map.version != self._stable[0] or busy:
-            self._stable = (map.version, now_ms)
+        if map.version != self._stable_version or busy:
+            self._stable_version = map.version
+            self._stable_since_ms = now_ms
         self._track_shortages(nodes, load, now_ms)
-        if not map.version or not (self.factors or self._short_ms) or any(node.boot not in load for node in nodes):
+        has_work = bool(self.factors or self._short_ms)
+        if not map.version or not has_work or any(node.boot not in load for node in nodes):
             self._low_usage_ms = None
             return False
-        is_stable = now_ms - self._stable[1] >= STABLE_MS
+        is_stable = now_ms - self._stable_since_ms >= STABLE_MS
         overloaded = [boot for boot, since_ms in self._short_ms.items() if now_ms - since_ms >= HOLD_MS]
         distribution = _Distribution(map, nodes, load, self._heavy, self._settings.replicas)
         if not self.factors or not distribution.is_usage_low():
@@ -135,7 +139,9 @@ class MemoryPressure:
             return False
         if self._low_usage_ms is not None:
             return self._drop_factors(now_ms)
-        return bool(overloaded) and self._relieve(distribution, distribution.with_sharers(overloaded), now_ms)
+        if not overloaded:
+            return False
+        return self._relieve(distribution, distribution.with_sharers(overloaded), now_ms)
 
     def _track_heavy_shards(self, map: ShardMap, nodes: Sequence[Member], load: Mapping[int, Load]) -> None:
         """Update the heavy shards, and end the relocation if it is complete or one of its nodes has failed."""
@@ -152,7 +158,7 @@ class MemoryPressure:
     def _track_shortages(self, nodes: Sequence[Member], load: Mapping[int, Load], now_ms: float) -> None:
         """Record which nodes are over their limit or have recently refused writes."""
         # Ignore refusals from before the last moves finished, because those moves may have helped.
-        refusing = {boot for boot, at_ms in self._reports.refusing.items() if at_ms >= self._stable[1]}
+        refusing = {boot for boot, at_ms in self._reports.refusing.items() if at_ms >= self._stable_since_ms}
         short = [node.boot for node in nodes if node.boot in refusing or is_over_limit(load.get(node.boot, Load()))]
         self._short_ms = {boot: self._short_ms.get(boot, now_ms) for boot in short}
 
@@ -184,7 +190,8 @@ class MemoryPressure:
     def _relieve(self, distribution: _Distribution, overloaded: Sequence[int], now_ms: float) -> bool:
         self.relocation = distribution.relocate(overloaded)
         if self.relocation is not None:
-            self._stable = (-1, now_ms)
+            self._stable_version = -1
+            self._stable_since_ms = now_ms
             shard, donor, receiver = self.relocation
             source = distribution.members[donor].name
             target = distribution.members[receiver].name
@@ -195,7 +202,8 @@ class MemoryPressure:
         if shed is None:
             return False
         self.factors, moved = shed
-        self._stable = (-1, now_ms)
+        self._stable_version = -1
+        self._stable_since_ms = now_ms
         names = ", ".join(sorted(moved, key=natural_order))
         text = f"moving {sum(moved.values())} copies from {names} (short of memory) to nodes that have room"
         self._log.add("move", text, nodes=moved)
@@ -233,11 +241,11 @@ class _Distribution:
     def is_usage_low(self) -> bool:
         """Return whether every node would be far below its limit without the factors."""
         plain = self._placed({node.boot: node.weight for node in self._nodes})
-        return all(
-            self._bytes_with(boot, copies) <= LOW_USAGE * limit
-            for boot, copies in plain.items()
-            if (limit := self._load[boot].limit_bytes)
-        )
+        for boot, copies in plain.items():
+            limit = self._load[boot].limit_bytes
+            if limit and self._bytes_with(boot, copies) > LOW_USAGE * limit:
+                return False
+        return True
 
     def _bytes_with(self, boot: int, copies: float) -> float:
         """Return the memory that a node would use with `copies` copies in total."""
@@ -255,17 +263,21 @@ class _Distribution:
         for donor in overloaded:
             sizes = self._heavy[donor]
             limit = load[donor].limit_bytes
-            for rank, shard in reversed(list(enumerate(sorted(sizes, key=sizes.__getitem__, reverse=True)))):
-                if rank == 0 and sizes[shard] < DOMINANT_FRACTION * limit:
+            largest_first = sorted(sizes, key=sizes.__getitem__, reverse=True)
+            for shard in reversed(largest_first):
+                is_largest = shard == largest_first[0]
+                if is_largest and sizes[shard] < DOMINANT_FRACTION * limit:
                     continue
-                receivers = [
-                    boot
-                    for boot in self.members
-                    if load[boot].bytes + sizes[shard] <= RECEIVER_MAX * _limit_of(load[boot])
-                    and (rank > 0 or _limit_of(load[boot]) > limit)
-                    and boot not in overloaded
-                    and can_replace(self._map.shards[shard].replicas, donor, boot, self.members)
-                ]
+                receivers = []
+                for boot in self.members:
+                    if load[boot].bytes + sizes[shard] > RECEIVER_MAX * _limit_of(load[boot]):
+                        continue  # it has no room for the shard
+                    if is_largest and _limit_of(load[boot]) <= limit:
+                        continue  # the shard would fill it just as much
+                    if boot in overloaded:
+                        continue
+                    if can_replace(self._map.shards[shard].replicas, donor, boot, self.members):
+                        receivers.append(boot)
                 if receivers:
                     roomiest = max(receivers, key=lambda boot: _limit_of(load[boot]) - load[boot].bytes)
                     return Relocation(shard, donor, roomiest)
@@ -330,11 +342,15 @@ class _Distribution:
         """Return whether every node that gains copies has room for them, ignoring rounding, and no `overloaded` node
         gains any.
         """
-        return all(
-            count <= self._copies[boot]
-            or (boot not in overloaded and (count < self._copies[boot] + 1 or self._has_room(boot, int(count))))
-            for boot, count in made.items()
-        )
+        for boot, count in made.items():
+            if count <= self._copies[boot]:
+                continue
+            if boot in overloaded:
+                return False
+            gains_whole_copy = count >= self._copies[boot] + 1
+            if gains_whole_copy and not self._has_room(boot, int(count)):
+                return False
+        return True
 
     def _placed(self, weights: Mapping[int, float]) -> dict[int, float]:
         """Return how many copies placement would give each node with these weights, before rounding."""

@@ -61,7 +61,8 @@ class MoveBudget:
         load = self._load.get(primary)
         if load is None:
             return inf
-        return (load.bytes + load.away_bytes) / (1 if shard in self._heavy else self._copies[primary])
+        sharers = 1 if shard in self._heavy else self._copies[primary]  # a heavy shard may be all of its data
+        return (load.bytes + load.away_bytes) / sharers
 
     @cached_property
     def _copies(self) -> Counter[int]:

@@ -64,7 +64,9 @@ def next_step(
     missing = tuple(boot for boot in target if boot not in replicas)
     held = any(boot in special.on_probation and boot not in target for boot in replicas)
     if missing and len(replicas) < wanted:
-        return MoveStep(MoveKind.REPAIR, replicas, missing[: wanted - len(replicas)] if held else missing)
+        if held:
+            missing = missing[: wanted - len(replicas)]  # the replica on probation is not replaced
+        return MoveStep(MoveKind.REPAIR, replicas, missing)
     if held:
         return None
     if missing:

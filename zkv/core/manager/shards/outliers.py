@@ -117,7 +117,9 @@ class _Figures:
         for donor in sorted(donors, key=lambda boot: (-piles[boot], boot)):
             options = []
             for shard, figure in carried[donor].items():
-                for receiver in () if (shard, donor) in resting else receivers:
+                if (shard, donor) in resting:
+                    continue
+                for receiver in receivers:
                     if loads[receiver] > MARGIN * piles[donor]:
                         break
                     after = loads[receiver] + figure / nodes[receiver].weight
@@ -126,7 +128,8 @@ class _Figures:
                         options.append((max(after, piles[donor] - figure / nodes[donor].weight), figure, move))
                         break
             if options:
-                yield min(options)[-1]
+                _, _, best = min(options)
+                yield best
 
 
 class Outliers:
@@ -177,7 +180,8 @@ class Outliers:
         self._piled_ms = {pile: self._piled_ms.get(pile, now_ms) for pile in moves}
         due = [pile for pile, since_ms in self._piled_ms.items() if now_ms - since_ms >= HOLD_MS]
         if due:
-            self._begin(cluster, moves[due[0]], now_ms, is_busy=due[0][1])
+            donor, is_busy = due[0]
+            self._begin(cluster, moves[donor, is_busy], now_ms, is_busy=is_busy)
 
     def _read_reports(self, map: ShardMap, now_ms: float) -> None:
         self._reports = {boot: report for boot, report in self._reports.items() if boot in map.members}
@@ -210,7 +214,8 @@ class Outliers:
         return moves | {(move.donor, False): move for move in self._sizes.improvements(cluster, can_copy, resting)}
 
     def _begin(self, cluster: Cluster, move: Relocation | Handover, now_ms: float, *, is_busy: bool) -> None:
-        shard, donor, receiver = self.move = move
+        self.move = move
+        shard, donor, receiver = move
         self._piled_ms = {}
         self._moving_ms = now_ms
         self._rests = {copy: rest for copy, rest in self._rests.items() if now_ms - rest[0] < 2 * MAX_REST_MS}
@@ -249,6 +254,8 @@ def _is_over(move: Relocation | Handover, cluster: Cluster) -> bool:
 
 def _has_room(load: Load | None, size: int) -> bool:
     """Return whether a node can take `size` more bytes without becoming short of memory."""
-    if load is None or (load.limit_bytes and load.bytes - load.loose_bytes + size > RECEIVER_MAX * load.limit_bytes):
+    if load is None:
+        return False
+    if load.limit_bytes and load.bytes - load.loose_bytes + size > RECEIVER_MAX * load.limit_bytes:
         return False
     return size <= FREE_FRACTION * (load.free_bytes or inf)

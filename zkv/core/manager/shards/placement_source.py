@@ -63,8 +63,10 @@ class PlacementSource:
             self._text = ""
             self._log.add("layout", "no placement file is configured: switching to automatic placement")
             return ""
-        if self._offered is None or (not self._new and _names(members) == self._known):
+        if self._offered is None:
             return None
+        if not self._new and _names(members) == self._known:
+            return None  # it would be rejected again
         self._known = _names(members)
         is_recheck = not self._new
         self._new = False
@@ -132,7 +134,9 @@ class PlacementSource:
         if self.read_error:
             warnings.append(f"cannot read {self._file} ({self.read_error}): the last valid placement stays in effect")
         if empty:
-            shown = ", ".join(map(str, empty[:SHOWN])) + (", …" if len(empty) > SHOWN else "")
+            shown = ", ".join(map(str, empty[:SHOWN]))
+            if len(empty) > SHOWN:
+                shown += ", …"
             what = f"{len(empty)} shards are assigned to no node ({shown})"
             warnings.append(f"{what}: requests for them fail, but their data is kept")
         return warnings

@@ -87,7 +87,9 @@ class PlannedStops:
 
     def stopped_disks(self) -> set[int]:
         """Return the members with a disk that have stopped as planned, and under whose name no node is up."""
-        return self._announced & expected_after_restart(self._roster.members) if self._announced else set()
+        if not self._announced:
+            return set()
+        return self._announced & expected_after_restart(self._roster.members)
 
     def _has_disk(self, boot: int) -> bool:
         member = self._roster.members.get(boot)
@@ -118,7 +120,8 @@ class PlannedStops:
         others = fresh - self._stops.keys()
         heard = {boot for boot in others if roster.was_heard_after(boot, since_ms)}
         listen_ms = handover_ms(self.settings) / 2  # the longest wait to hear from all other members
-        is_due = roster.awake_ms - since_ms >= (GATHER_MS if heard == others else listen_ms)
+        wait_ms = GATHER_MS if heard == others else listen_ms
+        is_due = roster.awake_ms - since_ms >= wait_ms
         for stop in asking.values():
             stop.is_asking = False
         if not is_due:
@@ -128,7 +131,8 @@ class PlannedStops:
         changes = hand_over(map, members, reports, asking.keys(), Heirs(heard, logging, last_choice))
         if changes:
             self.handover_version = map.version + 1
-        if len(changes) > (limit := max(CHANGES_PER_MAP, ceil(len(map.shards) / WAVES))):
+        limit = max(CHANGES_PER_MAP, ceil(len(map.shards) / WAVES))
+        if len(changes) > limit:
             self._next_wave_ms = roster.awake_ms + WAVE_MS
             return dict(islice(changes.items(), limit))
         for stop in asking.values():
@@ -138,11 +142,15 @@ class PlannedStops:
     def may_exit(self, boot: int, map: ShardMap, active: Sequence[int]) -> bool:
         """Return whether the shards that a stopping node has left are served without it, and so without a manager."""
         stop = self._stops[boot]
-        return stop.is_handed_over and all(
-            active[number] == shard.epoch or shard.withheld or boot in shard.replicas
-            for number, _ in stop.stored.places
-            for shard in (map.shards[number],)
-        )
+        if not stop.is_handed_over:
+            return False
+        for number, _ in stop.stored.places:
+            shard = map.shards[number]
+            if shard.withheld or boot in shard.replicas:
+                continue  # it was not handed over
+            if active[number] != shard.epoch:
+                return False
+        return True
 
     # --- the wait -----------------------------------------------------------------------------------------------------
 
@@ -192,7 +200,8 @@ class PlannedStops:
     def _successor(self, boot: int) -> int | None:
         """Return the boot id of a later process of the same node, if one is up or has stopped as planned."""
         named = self._roster.find("name", self._roster.members[boot].name)
-        later = named[[member.boot for member in named].index(boot) + 1 :]
+        position = [member.boot for member in named].index(boot)
+        later = named[position + 1 :]
         return next((other.boot for other in later[::-1] if other.state == UP or other.boot in self._stops), None)
 
     def absent(self) -> list[Member]:

@@ -9,7 +9,12 @@ from collections import defaultdict
 from collections.abc import Container, Mapping
 
 from zkv.core.protocol.messages import Active, Filled
-from zkv.core.shardmap import Delta, ShardMap
+from zkv.core.shardmap import Delta, Shard, ShardMap
+
+
+def _is_current_backfill(shard: Shard, epoch: int, primary: int, learner: int) -> bool:
+    """Return whether a report of a backfill describes the shard's present entry (SAFETY 22)."""
+    return shard.epoch == epoch and shard.primary == primary and learner in shard.learners
 
 
 class PrimaryReports:
@@ -65,9 +70,9 @@ class PrimaryReports:
         for number, epoch in zip(report.shards, report.epochs, strict=True):
             if number >= len(shards):
                 continue
-            shard = shards[number]
-            is_current = shard.epoch == epoch and shard.primary == boot and learner in shard.learners
-            if is_current and learner not in self.backfilled[number]:
+            if not _is_current_backfill(shards[number], epoch, boot, learner):
+                continue
+            if learner not in self.backfilled[number]:
                 self.backfilled[number].add(learner)
                 self._unstored[number].add(learner)
 

@@ -89,11 +89,13 @@ def reconfigure(
     for number, shard in enumerate(old.shards):
         if shard.learners:
             left = survivors(shard, members, fresh, drops, backfilled.get(number, frozenset()))
-        elif (known := kept.get(shard.replicas)) is not None:
-            left = known
+        elif shard.replicas in kept:  # shards with the same replicas and no learners have the same survivors
+            left = kept[shard.replicas]
         else:
-            left = kept[shard.replicas] = survivors(shard, members, fresh, drops, frozenset())
-        postponed = postponed or left.postponed
+            left = survivors(shard, members, fresh, drops, frozenset())
+            kept[shard.replicas] = left
+        if left.postponed:
+            postponed = True
         if left.replicas == shard.replicas and left.learners == shard.learners:
             if shard.primary not in exhausted:
                 continue
@@ -225,11 +227,9 @@ def subset_violation(old: Shard, new: Shard, members: Mapping[int, Member] = Map
     if new.epoch > old.epoch + 1:
         return None
     if new.created_epoch != old.created_epoch:
-        return (
-            None
-            if new.created_epoch == new.epoch and not new.learners
-            else f"invalid reset in epoch {new.epoch} (created in {new.created_epoch})"
-        )
+        if new.created_epoch == new.epoch and not new.learners:
+            return None
+        return f"invalid reset in epoch {new.epoch} (created in {new.created_epoch})"
     had = {*old.replicas, *old.learners}
     newcomers = [boot for boot in new.replicas if boot not in had]
     if any(boot not in members or had.isdisjoint(members[boot].former_boots) for boot in newcomers):

@@ -145,7 +145,8 @@ class Scheduler:
         plan = None
         is_sliced = is_large(len(eligible), len(view.map.shards))
         for plan in self._slices:
-            if is_sliced and not (plan is None and at_once and self._is_outdated):
+            must_continue = at_once and plan is None and self._is_outdated
+            if is_sliced and not must_continue:
                 break
         ranks = {**view.disks.ranks, **dict.fromkeys(view.excluded, inf)}
         if plan is not None:
@@ -202,10 +203,8 @@ class Scheduler:
         shards = map.shards
         active = view.active
         budget = MoveBudget(map, view.load, view.heavy, self._settings.fill_bytes_per_s)
-        for number in sorted(self._pending) if may_rebalance else ():
-            # A move that is stuck on a failed node does not count.
-            if shards[number].learners and up.issuperset(shards[number].replicas):
-                budget.charge(number, shards[number].learners)
+        if may_rebalance:
+            self._charge_running_moves(budget, map, up)
         for number in sorted(self._pending, key=lambda n: (len(shards[n].replicas) >= self.wanted(n), n)):
             shard = shards[number]
             target = self.target[number]
@@ -221,12 +220,9 @@ class Scheduler:
                     self._pending.discard(number)
                 continue
             is_complete = len(shard.replicas) >= self.wanted(number)
-            if (
-                (is_complete and not may_rebalance)
-                or active[number] != shard.epoch
-                or not up.issuperset(shard.replicas)
-                or not view.disks.paused.isdisjoint(shard.replicas)
-            ):
+            if is_complete and not may_rebalance:
+                continue
+            if not _is_ready_to_change(shard, active[number], up, view.disks):
                 continue
             backfilled = view.backfilled.get(number, frozenset())
             urgent = _leave_bad_disk(shard, target, view.disks.ranks)
@@ -259,6 +255,13 @@ class Scheduler:
             )
         return changes
 
+    def _charge_running_moves(self, budget: MoveBudget, map: ShardMap, up: set[int]) -> None:
+        for number in sorted(self._pending):
+            shard = map.shards[number]
+            # A move that is stuck on a failed node does not count.
+            if shard.learners and up.issuperset(shard.replicas):
+                budget.charge(number, shard.learners)
+
     def _toggle_withheld(self, number: int, view: ClusterView) -> Shard | None:
         """Return the next entry of a shard that must become withheld or stop being withheld, and otherwise None.
 
@@ -275,6 +278,15 @@ class Scheduler:
             candidates = [boot for boot in (*self.target[number], *keep) if boot in keep and boot in view.fresh]
             keep = tuple(dict.fromkeys((*candidates[:1], *keep)))
         return next_entry(shard, version, view.members, view.active[number], keep, withheld=not wanted)
+
+
+def _is_ready_to_change(shard: Shard, active_epoch: int, up: set[int], disks: DiskRanks) -> bool:
+    """Return whether a shard is served, and all its replicas can take part in a new epoch."""
+    if active_epoch != shard.epoch:
+        return False  # its last change has not taken effect yet
+    if not up.issuperset(shard.replicas):
+        return False  # `reconfigure` deals with failed replicas
+    return disks.paused.isdisjoint(shard.replicas)
 
 
 def _leave_bad_disk(shard: Shard, target: Sequence[int], ranks: Mapping[int, int]) -> MoveStep | None:
@@ -330,9 +342,9 @@ def _separate_pairs(
             ]
             substitute = min(free, key=lambda b: (hosts[b] in used, zones[b] in taken, copies[b]), default=None)
             copies[replaced] -= 1
-            if substitute is not None:
+            if substitute is None:
+                replicas = tuple(rest)
+            else:
                 copies[substitute] += 1
-            replicas = tuple(
-                boot for boot in (substitute if b == replaced else b for b in replicas) if boot is not None
-            )
+                replicas = tuple(substitute if boot == replaced else boot for boot in replicas)
         target[number] = replicas

@@ -72,8 +72,10 @@ class StaleOffers:
 
     def holders(self, shards: Collection[int], members: Mapping[int, Member]) -> list[int]:
         """Return the members that have reported a copy of one of `shards`, and may still run."""
+        if not shards:
+            return []
         living = (boot for boot in self._reports if boot in members and members[boot].state != DEAD)
-        return [boot for boot in living if not self._reports[boot].copies.keys().isdisjoint(shards)] if shards else []
+        return [boot for boot in living if not self._reports[boot].copies.keys().isdisjoint(shards)]
 
     def is_current(self, boot: int, map: ShardMap) -> bool:
         """Return whether a node knew which shards are lost when it reported. It discards no copy of those."""

@@ -38,8 +38,12 @@ class StartingShards:
     ) -> None:
         """Find the spared members. A member is not spared once its node is up again and has not `offered` its data."""
         recent = {boot: ms for boot, ms in self._returning_ms.items() if awake_ms - ms < SPARED_MS}
-        self._returning_ms = recent = recent | dict.fromkeys(returning, awake_ms)
-        self.spared = recent.keys() & (expected_after_restart(members) | offered) if recent else set()
+        recent |= dict.fromkeys(returning, awake_ms)
+        self._returning_ms = recent
+        if recent:
+            self.spared = recent.keys() & (expected_after_restart(members) | offered)
+        else:
+            self.spared = set()
 
     def update(
         self,
@@ -49,16 +53,20 @@ class StartingShards:
         returning: AbstractSet[int],
     ) -> bool:
         """Find the starting shards, given the members whose data is `returning`. Return whether they have changed."""
-        up = {boot for boot, member in members.items() if member.state == UP} if returning else set()
-        inputs = (map.version, up, returning) if returning else None
+        up: set[int] = set()
+        inputs = None  # while no data is returning, the result depends on nothing else
+        if returning:
+            up = {boot for boot, member in members.items() if member.state == UP}
+            inputs = (map.version, up, returning)
         if inputs == self._inputs:
             return False
         self._inputs = inputs
-        awaited = {
-            number: holders
-            for number, shard in enumerate(map.shards)
-            if up.isdisjoint(shard.replicas) and (holders := returning & {*shard.replicas, *backfilled.get(number, ())})
-        }
+        awaited = {}
+        for number, shard in enumerate(map.shards):
+            if up.isdisjoint(shard.replicas):
+                holders = returning & {*shard.replicas, *backfilled.get(number, ())}
+                if holders:
+                    awaited[number] = holders
         before = self.shards
         self.shards = frozenset(awaited)
         self.names = sorted({members[boot].name for holders in awaited.values() for boot in holders})
