@@ -40,14 +40,16 @@ class Beacons:
         idle = state.idle_mode
         roster = state.roster
         now_ms = state.now_ms
-        if changed or roster.is_unstable or (is_tick and state.is_busy()):
+        is_disturbed = changed or roster.is_unstable
+        if is_disturbed or (is_tick and state.is_busy()):
             idle.record_activity(now_ms)
         has_switched = idle.update(now_ms)
         if is_tick:
-            self._tick_ms = now_ms + (IDLE_TICK_MS if idle.is_idle else idle.beacon_interval_ms)
+            tick_interval_ms = IDLE_TICK_MS if idle.is_idle else idle.beacon_interval_ms
+            self._tick_ms = now_ms + tick_interval_ms
         elif has_switched:
             self._tick_ms = now_ms  # run the periodic tasks in the next step
-        is_urgent = has_switched and (changed or roster.is_unstable)
+        is_urgent = has_switched and is_disturbed
         if has_switched and not is_urgent:
             # Wait for the next regular beacon. Usually a client has arrived, and the node that it contacted is already
             # awake. If all nodes renewed their leases now, they would delay its request.

@@ -51,8 +51,11 @@ class Anchor(NamedTuple):
 
     def by_boot_clock(self, now_ms: float, clock_id: str) -> float | None:
         """Return cluster time when the boot clock shows `now_ms`, or None if that is not the anchor's boot clock."""
-        is_same = clock_id and clock_id == self.clock_id and now_ms >= self.boot_ms
-        return self.cluster_ms + now_ms - self.boot_ms if is_same else None
+        if not clock_id or clock_id != self.clock_id:
+            return None
+        if now_ms < self.boot_ms:
+            return None  # a boot clock never goes back
+        return self.cluster_ms + now_ms - self.boot_ms
 
 
 class ClusterClock:
@@ -111,7 +114,11 @@ class ClusterClock:
             return
         if self._first_heard_ms is None:
             self._first_heard_ms = now_ms
-        self._best_ms = max(self._best_ms, cluster_ms - now_ms)
+        self._record_lower_bound(cluster_ms, now_ms)
+
+    def _record_lower_bound(self, cluster_ms: int, then_ms: float) -> None:
+        """Record that cluster time was at least `cluster_ms` when the boot clock showed `then_ms`."""
+        self._best_ms = max(self._best_ms, cluster_ms - then_ms)
 
     def _catch_up(self, member_ms: int, now_ms: float) -> None:
         if clock_accuracy.has_lost_time(self.at(now_ms), member_ms):
@@ -161,8 +168,10 @@ class ClusterClock:
 
     def take_warning(self, now_ms: float) -> str | None:
         """Return a warning, once, if cluster time stays unknown because all exchanges with the members are slow."""
-        if self.is_known or self._has_warned or self._first_heard_ms is None or self._highest_ms == float("inf"):
+        if self.is_known or self._has_warned:
             return None
+        if self._first_heard_ms is None or self._highest_ms == float("inf"):
+            return None  # without both bounds, no exchange has been measured
         if now_ms - self._first_heard_ms < max(clock_accuracy.PATIENCE_MS, self._settings.suspect_ms):
             return None
         self._has_warned = True

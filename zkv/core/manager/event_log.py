@@ -70,7 +70,10 @@ NAMES_SHOWN: Final = 20
 
 def join_names(names: Sequence[str], separator: str = ", ") -> str:
     """Join `names` for a message, abbreviating a long list."""
-    return separator.join([*names[:NAMES_SHOWN], *["…"] * (len(names) > NAMES_SHOWN)])
+    shown = list(names[:NAMES_SHOWN])
+    if len(names) > NAMES_SHOWN:
+        shown.append("…")
+    return separator.join(shown)
 
 
 class EventLog:

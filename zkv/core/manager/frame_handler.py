@@ -68,6 +68,11 @@ _FIRST_CONTACT: Final = frozenset(
 """Kinds of message that a peer may send before it knows the cluster's id."""
 
 
+def _is_from_client(route: bytes) -> bool:
+    """Return whether the peer has proven only a client's key, and so may not speak for a member (SAFETY 38)."""
+    return isinstance(route, ClientRoute)
+
+
 class FrameHandler:
     """Reassemble, validate and dispatch incoming frames."""
 
@@ -96,7 +101,7 @@ class FrameHandler:
         """Handle one frame. If it carries a newer map, the manager's state is replaced and `state` becomes obsolete."""
         header = None
         try:
-            if isinstance(route, ClientRoute):
+            if _is_from_client(route):
                 header = wire.decode_header(frame)
                 self._receive_from_client(state, route, header, frame)
                 return
@@ -116,8 +121,10 @@ class FrameHandler:
             self.rejections.add(route, frame, state.now_ms)
             if header is not None:
                 self._outbox.refuse(route, header, code_of(error), str(error))
-            elif route and (reply := protocol_refusal(frame)):
-                self._refuse_protocol(state, route, frame, reply)
+            elif route:
+                reply = protocol_refusal(frame)
+                if reply:
+                    self._refuse_protocol(state, route, frame, reply)
 
     def take_acks(self, now_ms: float) -> list[Send]:
         """Return the acknowledgements for received fragments."""
@@ -135,7 +142,8 @@ class FrameHandler:
     def _receive_from_client(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> None:
         """Serve a peer that has only a client's CURVE key, ignoring its map version and its reports (SAFETY 38)."""
         is_report = header.kind == wire.ADMIN and read(Admin, frame).verb in (RECORD, REPORT_GATEWAY)
-        check_client(header, (wire.ADMIN,) if is_report else CLIENT_TO_MANAGER, state.roster.members)
+        allowed_kinds = (wire.ADMIN,) if is_report else CLIENT_TO_MANAGER
+        check_client(header, allowed_kinds, state.roster.members)
         if header.cluster not in (0, state.map.cluster):
             self._adoption.receive_foreign(state, route, header, frame)
         elif header.kind != wire.ACCUSE:
@@ -267,8 +275,11 @@ class FrameHandler:
                 raise
         if boot in state.roster.members:
             self._record_announcement(state, route, header, announcement)
-        if header.map_version or not state.map.version or self._outbox.allow_repeat((route, boot), state.now_ms):
-            self._welcome(state, route, header, announcement.sent_ms if announcement else None, header.map_version)
+        needs_whole_map = state.map.version != 0 and header.map_version == 0
+        if needs_whole_map and not self._outbox.allow_repeat((route, boot), state.now_ms):
+            return
+        sent_ms = announcement.sent_ms if announcement else None
+        self._welcome(state, route, header, sent_ms, header.map_version)
 
     def _record_announcement(
         self, state: ClusterState, route: bytes, header: Header, announcement: Announcement | None
@@ -278,8 +289,10 @@ class FrameHandler:
         is_recent = header.target == self._boot
         if announcement is None or announcement.sent_ms is None:
             state.clock.waive_bound()
-        elif (bound := announcement.time_bound) is not None and bound.manager_boot == self._boot:
-            state.clock.record_bound(bound.cluster_ms, bound.manager_ms)
+        else:
+            bound = announcement.time_bound
+            if bound is not None and bound.manager_boot == self._boot:  # it refers to this manager's boot clock
+                state.clock.record_bound(bound.cluster_ms, bound.manager_ms)
         if announcement is None:
             self._features.record(member.boot, route, Release.announced(None, None))
             state.memory.settings[member.boot] = None
@@ -291,14 +304,17 @@ class FrameHandler:
         # The report can come from the very step whose map the node then fails to log.
         self._disks.record(member, disk_trouble, state.map.version_before(header.map_version))
         self.blocked_ports.record(member.boot, route, announcement.unconnected or (), state.now_ms)
-        state.stalls.record(member.boot, list(map(Stall, *stalls)) if stalls else ())
+        reported_stalls = list(map(Stall, *stalls)) if stalls else ()
+        state.stalls.record(member.boot, reported_stalls)
         state.memory.record(member.boot, memory)
         state.outliers.record(member.boot, announcement.outliers)
         state.record_dump(member.boot, is_dumped=bool(announcement.is_dumped))
         state.memory.settings[member.boot] = settings
         if state.users.record(member.boot, users, is_recent=is_recent):
             self._outbox.reply_deferred(route, member.boot, Users)
-        policies = (announcement.policies or 0) if features.QUOTAS in supported else None
+        policies = None  # its release has no table of policies
+        if features.QUOTAS in supported:
+            policies = announcement.policies or 0
         if state.policies.record(member.boot, policies, is_recent=is_recent):
             self._outbox.reply_deferred(route, member.boot, Policies)
 

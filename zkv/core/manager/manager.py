@@ -112,7 +112,8 @@ class Manager:
         self.log = EventLog(stored.events if stored else ())
         self._features = FeatureNegotiation(stored.features if stored else frozenset(), self.log)
         self._disks = DiskReports(self.log)
-        wait_ms = 0.0 if founding or (stored and stored.map.version) else CLAIM_MS
+        has_cluster = stored is not None and stored.map.version != 0
+        wait_ms = 0.0 if founding or has_cluster else CLAIM_MS
         self._foreign = ForeignNodes(boot, self.log, form_after_ms=now_ms + wait_ms)
         self._outbox = Outbox(boot)
         adoption = MapAdoption(boot, self._foreign, self._features, self._outbox, self._adopt, founding=founding)
@@ -249,14 +250,20 @@ class Manager:
         """Make the decisions of this step, and return the resulting changes of the stored state."""
         state = self.state
         layout = state.update_placement(wall_ms)
-        factors = state.update_pressure() if is_tick else None
+        factors = None
+        if is_tick:
+            factors = state.update_pressure()
         delta = self._next_delta()
         if delta is not None:
             state.departures.update(state.map.members, state.roster.members)
-        backfilled = state.reports.take_unstored(delta.shards if delta is not None else ())
+        changed_shards = delta.shards if delta is not None else ()
+        backfilled = state.reports.take_unstored(changed_shards)
+        is_review_due = delta is not None or (is_tick and state.map.version != 0)
         # Only a map that is known to be the newest lists every member.
-        knows_members = state.recovery.is_done and (delta is not None or (is_tick and state.map.version))
-        enabled = self._features.advance(state.roster.members) if knows_members else None
+        knows_members = state.recovery.is_done and is_review_due
+        enabled = None
+        if knows_members:
+            enabled = self._features.advance(state.roster.members)
         if knows_members and state.map.version:
             delta = self._with_timers(delta)
         state.users.is_enabled = features.USERS in self._features.enabled

@@ -55,7 +55,9 @@ class MapBuilder:
         state = self._state
         version = state.map.version + 1
         if not state.map.version:
-            shards = self._form() if may_form else {}
+            if not may_form:
+                return None
+            shards = self._form()
             if not shards:
                 return None
         elif not state.recovery.is_done:
@@ -76,8 +78,11 @@ class MapBuilder:
             if is_tick and not shards:
                 shards = self._schedule_moves()
         delta = self._delta(version, shards)
-        # New settings get a version too, by which a manager with an older state can tell that it lacks them.
-        return delta if delta.shards or delta.members or delta.removed or state.has_changed_settings else None
+        if delta.shards or delta.members or delta.removed:
+            return delta
+        if state.has_changed_settings:
+            return delta  # by its version, a manager with an older state can tell that it lacks the new settings
+        return None
 
     def _delta(self, version: int, shards: dict[int, Shard]) -> Delta:
         """Return a delta with these shard entries and all pending changes of the roster."""
@@ -97,7 +102,9 @@ class MapBuilder:
         epoch = first_epoch(state.log.wall_ms)
         if state.placement.layout is not None:
             return state.placement.initial_entries(candidates, epoch)
-        return initial_entries(candidates, state.settings, epoch) if len(candidates) >= state.settings.nodes else {}
+        if len(candidates) < state.settings.nodes:
+            return {}
+        return initial_entries(candidates, state.settings, epoch)
 
     def _finish_recovery(self) -> Delta | None:
         """Return the first version of a restarted manager, or None while it must keep listening to the members."""
@@ -106,9 +113,11 @@ class MapBuilder:
         recovery = state.recovery
         if not recovery.try_finish(roster.members, roster.awake_ms):
             is_news = recovery.is_stuck and not self._has_logged_stuck and not state.starting.shards
-            if is_news and (text := recovery.describe_wait(roster.members)):
-                self._has_logged_stuck = True
-                state.log.add("manager", text)
+            if is_news:
+                text = recovery.describe_wait(roster.members)
+                if text:
+                    self._has_logged_stuck = True
+                    state.log.add("manager", text)
             return None
         version = self._timeline_start()
         state.disk_rejoin.is_map_unconfirmed = not recovery.heard_any
@@ -135,7 +144,8 @@ class MapBuilder:
             if lost:
                 state.stale_offers.last_loss = version
             state.durations.record_loss(lost, state.now_ms)
-        if not (has_changed or self._postponed or liveness.pairs or reports.exhausted):
+        may_have_failures = has_changed or self._postponed or bool(liveness.pairs)
+        if not may_have_failures and not reports.exhausted:
             return self._restore_from_disks(version)
         draining = (boot for boot, member in roster.members.items() if member.draining)
         changes = reconfigure(
@@ -190,7 +200,10 @@ class MapBuilder:
         """Return a warning if the `restored` shards may lack acknowledged writes."""
         map = self._state.map
         rejoin = self._state.disk_rejoin
-        if self._state.recovery.adopted and (missing := rejoin.missing_replicas(map.shards[n] for n in restored)):
+        missing: set[int] = set()
+        if self._state.recovery.adopted:
+            missing = rejoin.missing_replicas(map.shards[number] for number in restored)
+        if missing:
             names = join_names(sorted(map.name_of(boot) for boot in missing))
             return (
                 f"DATA MAY BE OLD: the manager's state was lost, and so was the data of {names}, which may have "
@@ -229,8 +242,10 @@ class MapBuilder:
         """Return entries for the lost shards whose last replicas had no working disk (SAFETY 70)."""
         state = self._state
         roster = self._state.roster
+        if state.diverged.names(roster.awake_ms):
+            return {}  # such a node may have newer data
         made = {}
-        for number in () if state.diverged.names(roster.awake_ms) else state.lost_shards.since_ms:
+        for number in state.lost_shards.since_ms:
             offer = state.disk_rejoin.last_logged(
                 number, state.map.shards[number], roster.members, state.liveness.fresh, roster.awake_ms, state.settings
             )

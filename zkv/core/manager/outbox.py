@@ -40,8 +40,9 @@ class Outbox:
         self._map_requests: dict[bytes, tuple[int, int]] = {}
         """By route, the target and the map version that it already has."""
         self._repeats = TokenBuckets(burst=3, every_ms=500.0)
-        self._packed_map: tuple[int, bytes] = (-1, b"")
-        """A map version and its encoding, which is cached because all nodes may request it after a change."""
+        self._packed_map = b""
+        """The encoding of the map with `_packed_version`. All nodes may request it after a change."""
+        self._packed_version = -1
         self._deltas = DeltaCache()
 
     @property
@@ -96,7 +97,9 @@ class Outbox:
 
     def clear_map_cache(self) -> None:
         """Discard the cached encodings, because the map was replaced."""
-        self._packed_map, self._deltas = (-1, b""), DeltaCache()
+        self._packed_map = b""
+        self._packed_version = -1
+        self._deltas = DeltaCache()
 
     def encode(self, message: Message, map: ShardMap, target: int = 0) -> bytes:
         """Return the frame for `message`, with the version of `map` in its header."""
@@ -141,11 +144,13 @@ class Outbox:
         kind = wire.MAP_DELTA
         bodies = self._deltas.since(known)
         if 0 < known == map.version:
-            kind, bodies = wire.MAP, [wire.pack(None)]  # the version in the header confirms the peer's map
-        elif not bodies:
-            if self._packed_map[0] != map.version:
-                self._packed_map = (map.version, wire.pack(map.to_wire()))
             kind = wire.MAP
-            bodies = [self._packed_map[1]]
+            bodies = [wire.pack(None)]  # the version in the header confirms the peer's map
+        elif not bodies:
+            if self._packed_version != map.version:
+                self._packed_map = wire.pack(map.to_wire())
+                self._packed_version = map.version
+            kind = wire.MAP
+            bodies = [self._packed_map]
         header = wire.encode_header(kind, map.cluster, self._boot, target, map.version)
         return [header + body for body in bodies]

@@ -64,7 +64,7 @@ class BackupReports:
         directory = new.directory
         if new.error and new.error != old.error:
             self._log.add("backup_failed", f"a backup to {directory} failed: {new.error}", directory=directory)
-        elif new.good and not new.error and (old.error or not old.good):
+        elif new.good and _is_working(new) and not _is_working(old):
             text = f"backups to {directory} work: {new.good.file} is verified"
             self._log.add("backup", text, directory=directory, file=new.good.file)
         if new.newest_protected > old.newest_protected:  # the names sort by age
@@ -86,20 +86,27 @@ class BackupReports:
         return [_describe(self._by_name[name], cluster_ms) for name in sorted(self._by_name)]
 
 
+def _is_working(report: BackupReport) -> bool:
+    """Return whether a schedule has a good backup, and its last attempt has not failed."""
+    return report.good is not None and not report.error
+
+
 def _describe(entry: StoredBackup, cluster_ms: int) -> dict[str, Any]:
     report = entry.report
     good = entry.report.good
-    waited_s = max(0, cluster_ms - (good.started_ms if good else entry.since_ms)) / 1000
+    since_ms = good.started_ms if good else entry.since_ms
+    waited_s = max(0, cluster_ms - since_ms) / 1000
+    duration_s = good.duration_s if good else None
     return {
         "name": report.name,
         "directory": report.directory,
         "every_s": report.every_s,
-        "age_s": good and waited_s,
-        "file": good and good.file,
-        "keys": good and good.keys,
-        "bytes": good and good.bytes,
+        "age_s": waited_s if good else None,
+        "file": good.file if good else None,
+        "keys": good.keys if good else None,
+        "bytes": good.bytes if good else None,
         "error": report.error or None,
-        "overdue": report.every_s is not None and waited_s > _allowed_age_s(report.every_s, good and good.duration_s),
+        "overdue": report.every_s is not None and waited_s > _allowed_age_s(report.every_s, duration_s),
         "protected": report.protected,
         "protected_limit": PROTECTED_LIMIT,
         "newest_protected": report.newest_protected or None,

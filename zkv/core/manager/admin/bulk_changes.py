@@ -38,8 +38,11 @@ def record(state: ClusterState, route: bytes, args: Mapping[str, Any]) -> dict[s
     namespace = args.get("namespace")
     account = args.get("account")
     detail = args.get("detail")
-    if not (isinstance(action, str) and isinstance(account, str) and isinstance(detail, str)) or action not in ACTIONS:
-        raise Malformed(f"action must be one of {', '.join(ACTIONS)}, and account and detail must be strings")
+    usage = f"action must be one of {', '.join(ACTIONS)}, and account and detail must be strings"
+    if not isinstance(action, str) or action not in ACTIONS:
+        raise Malformed(usage)
+    if not isinstance(account, str) or not isinstance(detail, str):
+        raise Malformed(usage)
     if not all(type(number) is int and 0 <= number < 2**53 for number in (keys, request)):
         raise Malformed("keys and request must be integers from 0 to 2**53 - 1")
     if not isinstance(namespace, str | None):
@@ -51,8 +54,11 @@ def record(state: ClusterState, route: bytes, args: Mapping[str, Any]) -> dict[s
     if isinstance(route, ClientRoute) and not state.client_events.take(route.user, state.now_ms):
         raise CommandRefused(f"{who} has added too many events recently")
     account = _NOT_IN_ACCOUNTS.sub("?", account[:ACCOUNT_CHARS])
-    namespace = namespace and _printable(namespace, NAMESPACE_CHARS)
-    what = f"{keys} key" + "s" * (keys != 1) + f" in the namespace {namespace!r}" * bool(namespace)
+    if namespace:
+        namespace = _printable(namespace, NAMESPACE_CHARS)
+    what = "1 key" if keys == 1 else f"{keys} keys"
+    if namespace:
+        what += f" in the namespace {namespace!r}"
     text = f"{who} ({account}) {ACTIONS[action]} {what}: {_printable(detail, DETAIL_CHARS)}"
     state.log.add(action, text, user=user, account=account, namespace=namespace, keys=keys, request=request)
     return {}

@@ -74,10 +74,11 @@ def _fits_without(
         return None
     copies = sum(len(shard.replicas) for shard in map.shards) / len(map.shards)
     data_set_bytes = sum(_required_bytes(load) for load in loads.values()) / copies
-    # Allow one extra byte for rounding errors.
-    return bool(other_limits) and sum(min(limit, data_set_bytes) for limit in other_limits) + 1 >= data_set_bytes * min(
-        replicas, len(other_limits)
-    )
+    if not other_limits:
+        return False
+    room_bytes = sum(min(limit, data_set_bytes) for limit in other_limits)
+    needed_bytes = data_set_bytes * min(replicas, len(other_limits))
+    return room_bytes + 1 >= needed_bytes  # one extra byte allows for rounding errors
 
 
 def find_shortage(
@@ -105,8 +106,10 @@ def find_shortage(
     without_disk = kept * sum(node_load.bytes + node_load.away_bytes for node_load in loads) / data_sets
     found = []
     for node, limit, share in zip(remaining, limits, shares(candidates(remaining), replicas), strict=True):
-        needed = round(share * (with_disk if node.disk else without_disk))
-        if limit and needed > DRAIN_MAX_USAGE * limit and share * len(map.shards) > copies[node.boot]:
+        data_set_bytes = with_disk if node.disk else without_disk
+        needed = round(share * data_set_bytes)
+        gains_copies = share * len(map.shards) > copies[node.boot]
+        if limit and needed > DRAIN_MAX_USAGE * limit and gains_copies:
             found.append(Shortage(node.name, needed, limit))
     return max(found, key=lambda shortage: shortage.needed_bytes / shortage.limit_bytes, default=None)
 

@@ -87,7 +87,10 @@ def _drain(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
             f"cannot drain {member.name}: only {len(left)} nodes would remain for {wanted} replicas; "
             "add a node first, or use force"
         )
-    if not force and (short := find_shortage(state.map, state.pressure.weighted(left), roster.load, state.settings)):
+    short = None
+    if not force:
+        short = find_shortage(state.map, state.pressure.weighted(left), roster.load, state.settings)
+    if short:
         raise CommandRefused(
             f"the data would not fit on the {len(left)} remaining nodes: {short.name} would need about "
             f"{short.needed_bytes} bytes, more than {DRAIN_MAX_USAGE:.0%} of its memory limit of "
@@ -96,7 +99,8 @@ def _drain(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     roster.drain(member.boot, True, force)
     state.scheduler.mark_changed(range(len(state.map.shards)))
     held = roster.load.get(member.boot, Load())
-    return {"name": member.name, "shards": count_copies(state.map)[1][member.boot], "bytes": held.bytes}
+    _, copies = count_copies(state.map)
+    return {"name": member.name, "shards": copies[member.boot], "bytes": held.bytes}
 
 
 def _join(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
@@ -114,7 +118,7 @@ def _forget(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     named = state.roster.find("name", name)
     if any(member.state == UP for member in named):
         raise CommandRefused(f"cannot forget {name}: it is up; zkv admin drain {name} removes a running node")
-    copies = count_copies(state.map)[1]
+    _, copies = count_copies(state.map)
     if any(copies[member.boot] for member in named):
         raise CommandRefused(f"cannot forget {name}: shards still need its data; zkv status says what to do")
     if not state.departures.forget(name):
@@ -172,13 +176,14 @@ def _describe_moves(state: ClusterState, sets: list[tuple[int, ...]], bound: Imb
     """
     map = state.map
     load = state.roster.load
-    held = count_copies(map)[1]
+    _, held = count_copies(map)
     listed: list[dict[str, Any]] = []
     copies = primaries = all_keys = all_bytes = 0
     for number, (shard, target) in enumerate(zip(map.shards, sets, strict=True)):
         if not target:
             continue
-        primaries += target[0] != shard.primary
+        if target[0] != shard.primary:
+            primaries += 1
         joining = [boot for boot in target if boot not in shard.replicas]
         leaving = [boot for boot in shard.replicas if boot not in target]
         if not (joining or leaving):
@@ -186,9 +191,9 @@ def _describe_moves(state: ClusterState, sets: list[tuple[int, ...]], bound: Imb
         source = load.get(shard.primary, Load())
         keys = round(source.keys / held[shard.primary]) * len(joining)
         size = round(source.bytes / held[shard.primary]) * len(joining)
-        copies = copies + len(joining)
-        all_keys = all_keys + keys
-        all_bytes = all_bytes + size
+        copies += len(joining)
+        all_keys += keys
+        all_bytes += size
         if len(listed) < MOVES_SHOWN:
             names = {"from": list(_names_of(state, leaving)), "to": list(_names_of(state, joining))}
             listed.append({"shard": number, **names, "keys": keys, "bytes": size})
@@ -207,7 +212,7 @@ def _advise(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Recommend adding or removing a node."""
     _require_formed(state)
     eligible = state.roster.eligible_members(on_probation=True)
-    copies = count_copies(state.map)[1]
+    _, copies = count_copies(state.map)
     full = explain_full_nodes(state.map, state.roster.members, state.roster.load, state.memory)
     reply = advise(eligible, state.roster.load, copies, state.settings.replicas, full)
     if state.placement.layout is not None and reply["advice"] != "none":
@@ -228,7 +233,10 @@ def _declare_dead(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any
         member = roster.members.get(boot)
         if member is None:
             raise CommandRefused(f"no member has boot id {boot:016x}; `zkv status --json` lists the boot ids")
-        if member.state != DEAD and (not roster.is_silent(boot) or state.diverged.is_heard(boot, roster.awake_ms)):
+        if member.state == DEAD:
+            continue
+        # The roster takes a node with a diverged map for silent, although it is running.
+        if not roster.is_silent(boot) or state.diverged.is_heard(boot, roster.awake_ms):
             raise CommandRefused(
                 f"{label(member)} is still responding: stop its process first (zkv launch kill {member.name}) and "
                 "repeat this command, or move its data away with zkv admin drain"

@@ -43,7 +43,10 @@ def _impact_by_domain(
     for replicas, count in sets.items():
         holding = {domains[boot] for boot in replicas if boot in domains}
         for name in holding:
-            (short if len(holding) > 1 else lost)[name] += count
+            if len(holding) > 1:
+                short[name] += count
+            else:
+                lost[name] += count
     return [
         {
             "name": name,

@@ -73,18 +73,23 @@ def assess_health(
         alive = living.get(shard.replicas)
         if alive is None:
             alive = living[shard.replicas] = frozenset(up.intersection(shard.replicas))
-        moving += bool(shard.learners)
+        if shard.learners:
+            moving += 1
         if shard.withheld:
             withheld += 1
             continue
         if active[number] != shard.epoch or shard.replicas[0] not in up:
             inactive += 1
-            unserved += number not in graceful
+            if number not in graceful:
+                unserved += 1
         if len(alive) < wanted(number):
             short += 1
-            lost += not alive and number not in starting
-            returning += not alive and number in starting
-            repairing = repairing or bool(alive and (shard.learners or can_repair(number, alive)))
+            if not alive and number in starting:
+                returning += 1
+            elif not alive:
+                lost += 1
+            elif not repairing:
+                repairing = bool(shard.learners) or can_repair(number, alive)
     health = "healthy"
     if lost or returning or withheld:
         health = "unavailable"
@@ -99,7 +104,9 @@ def reported_health(health: str, stalls: Sequence[Mapping[str, Any]], *, has_tro
     """Return the health in a STATUS, given that of the shard map and what the nodes have reported."""
     if health in ("healthy", "degraded") and any(stall["shards"] for stall in stalls):
         return "unavailable"
-    return "degraded" if health == "healthy" and (stalls or has_troubled_nodes) else health
+    if health == "healthy" and (stalls or has_troubled_nodes):
+        return "degraded"
+    return health
 
 
 def stalls_in(status: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
@@ -175,9 +182,15 @@ def health_apart_from_memory(status: Mapping[str, Any]) -> str:
     full for as long as its clients keep it so.
     """
     health: str = status["health"]
-    if health != "degraded" or status["short_shards"] or stalls_in(status) or not status["memory"].get("refusing"):
+    if health != "degraded":
         return health
-    return health if any(node.get("disk_trouble") for node in status["nodes"]) else "healthy"
+    if status["short_shards"] or stalls_in(status):
+        return health  # it is degraded for another reason
+    if not status["memory"].get("refusing"):
+        return health
+    if any(node.get("disk_trouble") for node in status["nodes"]):
+        return health
+    return "healthy"
 
 
 def make_repair_check(eligible: Collection[Member], layout: Layout | None) -> RepairCheck:

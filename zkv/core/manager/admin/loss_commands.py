@@ -92,11 +92,12 @@ def stale_copies(state: ClusterState) -> list[dict[str, Any]]:
 
 def _newest_offers(state: ClusterState, shards: Iterable[int], name: object = None) -> dict[int, Offer]:
     members = state.roster.members
-    return {
-        number: best
-        for number in shards
-        if (best := newest(offer for offer in state.copies_of(number) if name in (None, members[offer.boot].name)))
-    }
+    chosen = {}
+    for number in shards:
+        best = newest(offer for offer in state.copies_of(number) if name in (None, members[offer.boot].name))
+        if best is not None:
+            chosen[number] = best
+    return chosen
 
 
 def _describe(state: ClusterState, offers: Iterable[Offer]) -> list[dict[str, Any]]:
@@ -113,7 +114,8 @@ def _describe(state: ClusterState, offers: Iterable[Offer]) -> list[dict[str, An
     groups: dict[tuple[Any, ...], list[int]] = defaultdict(list)
     for boot, copy in offers:
         ahead = newest(other for other in state.copies_of(copy.shard) if other.copy.position > copy.position)
-        flaws = copy.is_restored, copy.is_incomplete, ahead and members[ahead.boot].name
+        later_writes_on = members[ahead.boot].name if ahead else None
+        flaws = copy.is_restored, copy.is_incomplete, later_writes_on
         groups[members[boot].name, since_ms(copy), *flaws].append(copy.shard)
     return [dict(zip(_FIELDS, values, strict=True), shards=shards) for values, shards in groups.items()]
 

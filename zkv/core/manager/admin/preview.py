@@ -24,7 +24,9 @@ class PlanPreview:
         """Return the next reply of the computation in progress. If there is none, call `start` to begin one."""
         previous_ms = self._requested_ms
         self._requested_ms = awake_ms
-        if awake_ms - previous_ms < PREVIEW_MS and (reply := next(self._replies, None)):
-            return reply
+        if awake_ms - previous_ms < PREVIEW_MS:
+            reply = next(self._replies, None)
+            if reply:
+                return reply
         self._replies = start()
         return next(self._replies)

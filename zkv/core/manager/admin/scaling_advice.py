@@ -68,12 +68,9 @@ def advise(
             return _advice("add", None, reason, figures)
     held = Counter({node.boot: copies.get(node.boot, 0) for node in nodes})
     least = min((node for node, _ in reported), key=lambda node: (held[node.boot], natural_order(node.name)))
-    idle = (
-        len(reported) > max(replicas, 1)
-        and busy < IDLE_PERMILLE
-        and shared is not None
-        and shared < AFTER_DRAIN_PERMILLE
-    )
+    has_spare_node = len(reported) > max(replicas, 1)
+    others_would_cope = shared is not None and shared < AFTER_DRAIN_PERMILLE
+    idle = has_spare_node and busy < IDLE_PERMILLE and others_would_cope
     if idle and _has_room(loads[least.boot], [load for node, load in reported if node is not least]):
         reason = f"the nodes are {busy / 10:g} % busy on average, and would be {(shared or 0) / 10:g} % with one fewer"
         return _advice("drain", least.name, reason, figures)

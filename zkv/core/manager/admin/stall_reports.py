@@ -81,7 +81,8 @@ class StallReports:
         for boot in sorted({*silent, *self._blocked}):
             shards = sum(boot in shard.replicas for shard in map.shards) if boot in silent else 0
             if boot in self._blocked:
-                yield boot, Stall(stalls.SYNC, 0, shards, self._blocked[boot][0])
+                duration_ms, _ = self._blocked[boot]
+                yield boot, Stall(stalls.SYNC, 0, shards, duration_ms)
             else:
                 yield boot, Stall(stalls.SILENT, 0, shards, int(silent[boot]))
 
@@ -112,7 +113,8 @@ class StallReports:
         }
 
     def _log_changes(self, before: list[dict[str, Any]]) -> None:
-        old, new = ({_identity(row): row["text"] for row in rows} for rows in (before, self.current))
+        old = {_identity(row): row["text"] for row in before}
+        new = {_identity(row): row["text"] for row in self.current}
         for node, cause, peer in sorted(old.keys() - new.keys()):
             self._log.add("resumed", stalls.describe_end(node, cause), node=node, cause=cause, peer=peer)
         for node, cause, peer in sorted(new.keys() - old.keys()):

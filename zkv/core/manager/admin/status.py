@@ -155,7 +155,10 @@ def missing_nodes(missing: Iterable[Departure], members: Iterable[Member]) -> li
 def add_absences(nodes: Iterable[dict[str, Any]], absence_of: Callable[[int], str]) -> None:
     """Add the field "absence" to the descriptions of the nodes that are not up, if that is expected."""
     for node in nodes:
-        if node["state"] != "up" and (absence := absence_of(int(node["boot"], 16))):
+        if node["state"] == "up":
+            continue
+        absence = absence_of(int(node["boot"], 16))
+        if absence:
             node["absence"] = absence
 
 
@@ -193,10 +196,12 @@ def _weighted_shares(weights: Sequence[float], total: float, limit: float) -> li
     while free:
         scale = total / sum(weights[place] for place in free)
         full = [place for place in free if weights[place] * scale > limit]
-        for place in full or free:
-            parts[place] = limit if full else weights[place] * scale
         if not full:
+            for place in free:
+                parts[place] = weights[place] * scale
             break
+        for place in full:
+            parts[place] = limit
         total -= limit * len(full)
         free = [place for place in free if place not in full]
     return parts

@@ -174,7 +174,10 @@ class Allocator:
         before = self._refusals.get(boot, counts)
         self._refusals[boot] = counts
         for name, count in counts.items():
-            if count > before.get(name, 0) and (quota_bytes := self._table.quotas.get(name)):
+            if count <= before.get(name, 0):
+                continue
+            quota_bytes = self._table.quotas.get(name)
+            if quota_bytes:
                 is_new = not self._is_refusing(name, now_ms)
                 self._refused_ms[name] = now_ms
                 if is_new and now_ms - self._logged_ms.get(name, -inf) >= LOG_INTERVAL_MS:
@@ -194,7 +197,8 @@ class Allocator:
         if self._changed and now_ms >= self._round_ms:
             rows = 0
             while self._changed and rows < ROUND_ROWS:
-                del self._changed[name := next(iter(self._changed))]
+                name = next(iter(self._changed))
+                del self._changed[name]
                 if name in self._table.quotas and not is_one_shard(name):
                     evicts = (self._table.policies[name].eviction or eviction) != "none"
                     self._divide(name, members, now_ms, evicts=evicts)
@@ -220,7 +224,7 @@ class Allocator:
 
     def _reports_about(self, name: str) -> dict[int, Usage]:
         """Return the use of a namespace at each primary that has counted it, by boot id."""
-        return {boot: usage for boot, primary in self._primaries.items() if (usage := primary.usage[name]).counted}
+        return {boot: primary.usage[name] for boot, primary in self._primaries.items() if primary.usage[name].counted}
 
     def _divide(self, name: str, members: Mapping[int, Member], now_ms: float, *, evicts: bool) -> None:
         """Compute the allowances of one quota, and queue those that have changed enough."""
@@ -263,7 +267,8 @@ class Allocator:
         if last is not None:
             allowed_bytes = last.allowed_bytes if name in primary.unconfirmed else usage.allowed_bytes
             change_bytes = max(abs(grant.allowed_bytes - allowed_bytes), abs(grant.others_bytes - last.others_bytes))
-            if change_bytes <= tolerance_bytes and not allowed_bytes < usage.needed_bytes <= grant.allowed_bytes:
+            admits_waiting_write = allowed_bytes < usage.needed_bytes <= grant.allowed_bytes
+            if change_bytes <= tolerance_bytes and not admits_waiting_write:
                 return
         if primary.message is not None:
             primary.postponed[name] = None

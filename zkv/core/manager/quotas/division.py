@@ -80,7 +80,9 @@ def _reduced(parts: Sequence[int], spare: Sequence[int], quota_bytes: int) -> li
     excess_bytes = max(0, sum(parts) - quota_bytes)
     if excess_bytes <= max(spare):
         donor = spare.index(max(spare))
-        return [part - excess_bytes * (place == donor) for place, part in enumerate(parts)]
+        reduced = list(parts)
+        reduced[donor] -= excess_bytes
+        return reduced
     kept = _split(max(0, sum(spare) - excess_bytes), spare)
     return [part - offered + rest for part, offered, rest in zip(parts, spare, kept, strict=True)]
 
