@@ -76,7 +76,8 @@ class BackupReport(NamedTuple):
 
     def to_wire(self) -> dict[str, Any]:
         """Return the report as plain values."""
-        return self._asdict() | {"good": self.good and self.good._asdict()}
+        good = self.good._asdict() if self.good else None
+        return self._asdict() | {"good": good}
 
     @classmethod
     def from_wire(cls, fields: Mapping[str, Any]) -> BackupReport:

@@ -29,7 +29,8 @@ def has_lost_time(own_ms: float, other_ms: float) -> bool:
 
 def is_accurate(exchange_ms: float, waited_ms: float, round_trip_ms: float) -> bool:
     """Return whether to use an exchange that took `exchange_ms`, `waited_ms` after the first one that gave a time."""
-    return exchange_ms <= round_trip_ms + (FAST_MS if waited_ms < PATIENCE_MS else SLOW_MS)
+    allowed_ms = FAST_MS if waited_ms < PATIENCE_MS else SLOW_MS
+    return exchange_ms <= round_trip_ms + allowed_ms
 
 
 def describe_slow_link(peer: str, exchange_ms: float) -> str:

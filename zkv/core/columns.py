@@ -17,8 +17,10 @@ def picker(chosen: Sequence[int]) -> Callable[[Any], Sequence[Any]]:
 
 def types_in(column: Sequence[Any]) -> set[type]:
     """Return the exact types of the items. Most columns have one type, and counting is faster than filling a set."""
-    if column and (kind := type(column[0])) is type(column[-1]) and countOf(map(type, column), kind) == len(column):
-        return {kind}
+    if column:
+        kind = type(column[0])
+        if kind is type(column[-1]) and countOf(map(type, column), kind) == len(column):
+            return {kind}
     return set(map(type, column))
 
 

@@ -26,7 +26,9 @@ def split_endpoint(endpoint: str, name: str = "the endpoint") -> tuple[str, int]
     """
     scheme, _, rest = endpoint.partition("://")
     host, _, port = rest.rpartition(":")
-    if scheme != "tcp" or not host or not (port.isascii() and port.isdigit()) or int(port) > 65535:
+    has_host = scheme == "tcp" and host != ""
+    is_number = port.isascii() and port.isdigit()
+    if not has_host or not is_number or int(port) > 65535:
         raise SettingError(f"{name} is {endpoint!r} but must be tcp://HOST:PORT, for example {DEFAULT_MANAGER}")
     return host.removeprefix("[").removesuffix("]"), int(port)
 

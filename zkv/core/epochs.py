@@ -76,10 +76,14 @@ def first_counter(cluster_ms: int, map_version: int, epoch: int) -> int:
     The manager has read its clock for the epoch a little earlier or later. The counter therefore rises from half a
     minute before the epoch's minute until half a minute after it.
     """
-    ticks = max(0, cluster_ms - ORIGIN_MS) << MAPS_PER_MS_BITS if cluster_ms else map_version
-    start = (epoch - 1) * MINUTE_MS - MINUTE_MS // 2 << MAPS_PER_MS_BITS
-    elapsed = (ticks - start) % (2 * MINUTE_MS << MAPS_PER_MS_BITS)
-    return COUNTER_BASE + (elapsed << WRITES_PER_MS_BITS - MAPS_PER_MS_BITS)
+    # All three times have the unit of a map version.
+    if cluster_ms:
+        ticks = max(0, cluster_ms - ORIGIN_MS) << MAPS_PER_MS_BITS
+    else:
+        ticks = map_version
+    start = ((epoch - 1) * MINUTE_MS - MINUTE_MS // 2) << MAPS_PER_MS_BITS
+    elapsed = (ticks - start) % ((2 * MINUTE_MS) << MAPS_PER_MS_BITS)
+    return COUNTER_BASE + (elapsed << (WRITES_PER_MS_BITS - MAPS_PER_MS_BITS))
 
 
 __all__ = [

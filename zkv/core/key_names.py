@@ -39,19 +39,29 @@ class KeyName(NamedTuple):
                 return f"queue {found[1].replace('%3A', ':').replace('%25', '%')!r}"
             found = _LOCK.fullmatch(self.key)
             if found:
-                return f"lock {found[2]!r}" + " (stamp)" * (found[1] == "held")
+                suffix = " (stamp)" if found[1] == "held" else ""
+                return f"lock {found[2]!r}{suffix}"
         return ""
 
     def describe(self, limit: int = 140) -> str:
         """Return the key and its namespace for use in a sentence, in at most `limit` printable characters."""
         where = "" if self.namespace is None else f" in the namespace {self.namespace!r}"
-        return shortened(shortened(self.recipe or repr(self.key), max(10, limit - len(where))) + where, limit)
+        name = shortened(self.recipe or repr(self.key), max(10, limit - len(where)))
+        return shortened(name + where, limit)
 
     def label(self) -> str:
         """Return the key without its namespace as one printable line. A str is quoted only if it could be misread."""
         key = self.key
-        is_plain = isinstance(key, str) and key.isprintable() and key == key.strip() and not _is_ambiguous(key)
-        return self.recipe or (str(key) if is_plain else one_line(repr(key)))
+        recipe = self.recipe
+        if recipe:
+            return recipe
+        if isinstance(key, str) and _needs_no_quotes(key):
+            return str(key)
+        return one_line(repr(key))
+
+
+def _needs_no_quotes(key: str) -> bool:
+    return key.isprintable() and key == key.strip() and not _is_ambiguous(key)
 
 
 def _is_ambiguous(key: str) -> bool:

@@ -102,7 +102,9 @@ def pack_number(element: float) -> bytes:
     nearest = float(element) + 0.0  # the addition turns -0.0 into 0.0
     bits = int.from_bytes(_DOUBLE.pack(nearest))
     difference = element - int(nearest) if isinstance(element, int) else 0
-    return _PACKED_NUMBER + _ORDERED.pack(bits ^ (_ALL_BITS if bits & _SIGN else _SIGN), _NO_DIFFERENCE + difference)
+    # Doubles sort as integers once a negative one has all its bits inverted, and a positive one its sign.
+    inverted = _ALL_BITS if bits & _SIGN else _SIGN
+    return _PACKED_NUMBER + _ORDERED.pack(bits ^ inverted, _NO_DIFFERENCE + difference)
 
 
 def _escaped(data: bytes) -> bytes:
@@ -137,9 +139,12 @@ def _unpack_number(stored: bytes, at: int) -> int | float:
         bits, difference = _ORDERED.unpack_from(stored, at)
     except error:
         raise ValueError("invalid tuple key: a number is truncated") from None
-    nearest: float = _DOUBLE.unpack((bits ^ (_SIGN if bits & _SIGN else _ALL_BITS)).to_bytes(8))[0]
-    if nearest.is_integer() and -_SIGN <= (whole := int(nearest) + difference - _NO_DIFFERENCE) <= _ALL_BITS:
-        return int(whole)
+    inverted = _SIGN if bits & _SIGN else _ALL_BITS  # see `pack_number`
+    nearest: float = _DOUBLE.unpack((bits ^ inverted).to_bytes(8))[0]
+    if nearest.is_integer():
+        whole = int(nearest) + difference - _NO_DIFFERENCE
+        if -_SIGN <= whole <= _ALL_BITS:
+            return int(whole)
     return nearest
 
 

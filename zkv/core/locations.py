@@ -63,12 +63,13 @@ def parse_location(text: str, name: str = "manager") -> Location:
     addresses = [host.strip() for host in hosts.split(",")]
     if place.lower().startswith("zkv://"):
         addresses = [_with_port(address) for address in addresses] if hosts else []
-    if not all((found := _ADDRESS.fullmatch(address)) and int(found["port"]) <= 65535 for address in addresses):
-        raise invalid
+    for address in addresses:
+        found = _ADDRESS.fullmatch(address)
+        if not found or int(found["port"]) > 65535:
+            raise invalid
     namespace = _ENCODED_BRACE.sub(lambda found: chr(int(found[1], 16)), path.removesuffix("/"))
-    location = Location(
-        ",".join(f"tcp://{address}" for address in addresses), checked_namespace(namespace) if namespace else None
-    )
+    managers = ",".join(f"tcp://{address}" for address in addresses)
+    location = Location(managers, checked_namespace(namespace) if namespace else None)
     return _with_options(location, query, name) if query else location
 
 
@@ -80,7 +81,8 @@ def checked_namespace(namespace: str) -> str:
     """Return the namespace. Raises SettingError if it is not a valid name."""
     if not isinstance(namespace, str) or not NAMESPACE.fullmatch(namespace):
         has_braces = isinstance(namespace, str) and ("{" in namespace or "}" in namespace)
-        raise SettingError(f"namespace is {namespace!r}: {NAME_RULE}" + f"; {_BRACES_RULE}" * has_braces)
+        rule = f"{NAME_RULE}; {_BRACES_RULE}" if has_braces else NAME_RULE
+        raise SettingError(f"namespace is {namespace!r}: {rule}")
     return namespace
 
 

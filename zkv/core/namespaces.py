@@ -54,8 +54,13 @@ def is_tagged(stored: Key) -> bool:
 def any_tagged(stored: Sequence[Any]) -> bool:
     """Return whether a column has a key of a one-shard namespace. For most columns this is one pass in C."""
     with suppress(TypeError):  # str and bytes keys are mixed
-        if stored and ("{" not in "".join(stored) if type(stored[0]) is str else ord("{") not in b"".join(stored)):
-            return False
+        if stored:
+            if type(stored[0]) is str:
+                has_brace = "{" in "".join(stored)
+            else:
+                has_brace = ord("{") in b"".join(stored)
+            if not has_brace:
+                return False
     return any(map(is_tagged, stored))
 
 
@@ -104,13 +109,18 @@ def owner_of(stored: Key) -> str | None:
 def common_owner(stored: Sequence[Any]) -> str | None:
     """Return the `owner_of` all these keys if the least and the greatest prove that it is the same, or else None."""
     try:
-        least, greatest = min(stored), max(stored)
+        least = min(stored)
+        greatest = max(stored)
     except TypeError:  # there are both str and bytes keys
         return None
-    if least >= ("\1" if isinstance(least, str) else b"\1"):  # so no key begins with the marker
+    above_marker = "\1" if isinstance(least, str) else b"\1"
+    if least >= above_marker:  # so no key begins with the marker
         return ""
-    start = least[: least.find(":" if isinstance(least, str) else b":", len(keys.PREFIX)) + 1]
-    return (owner_of(start) or None) if greatest.startswith(start) else None
+    colon = ":" if isinstance(least, str) else b":"
+    start = least[: least.find(colon, len(keys.PREFIX)) + 1]
+    if not greatest.startswith(start):
+        return None
+    return owner_of(start) or None
 
 
 def tuples_by_namespace(stored: Sequence[Key]) -> dict[bytes, list[int]]:

@@ -157,7 +157,8 @@ def _incr(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome
         total = value + given
     except OverflowError:  # an int beyond the range of float was added to a float
         return TOO_LARGE
-    if not (INT_MIN <= total <= INT_MAX if type(total) is int else isfinite(total)):
+    is_storable = INT_MIN <= total <= INT_MAX if type(total) is int else isfinite(total)
+    if not is_storable:
         return TOO_LARGE
     return Outcome(changes=True, value=total, result=total, expires_ms=expires_ms)
 
@@ -174,7 +175,9 @@ def _integer_in(value: Any) -> int | None:
     """Return the signed 64-bit integer that an int, a whole float or canonical decimal text stands for, or None."""
     if type(value) is bytes and len(value) <= _DECIMAL_LENGTH:
         value = value.decode("latin-1")
-    if (type(value) is str and _DECIMAL.fullmatch(value)) or (type(value) is float and value.is_integer()):
+    is_decimal_text = type(value) is str and _DECIMAL.fullmatch(value) is not None
+    is_whole_float = type(value) is float and value.is_integer()
+    if is_decimal_text or is_whole_float:
         value = int(value)
     return value if type(value) is int and value in SIGNED_INTS else None
 
@@ -209,7 +212,9 @@ def _incr_decimal(version: int, value: Any, expires_ms: int, args: Arguments) ->
 
 def _append(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
     given = args.value
-    if type(given) not in (str, bytes) or (value is not None and type(value) is not type(given)):
+    if type(given) not in (str, bytes):
+        return WRONG_TYPE
+    if value is not None and type(value) is not type(given):
         return WRONG_TYPE
     combined = given if value is None else value + given
     return Outcome(changes=True, value=combined, result=len(combined), expires_ms=expires_ms)
@@ -255,7 +260,9 @@ def _within_limit(evaluate: Evaluation) -> Evaluation:
 def exceeds(item: Any, limit_bytes: int) -> bool:
     """Return whether a key or an encoded value exceeds a limit. Text counts in UTF-8, and a number as nothing."""
     if isinstance(item, str):  # a character takes 1 to 4 bytes, so most text need not be encoded
-        return len(item) > limit_bytes or 4 * len(item) > limit_bytes < len(item.encode())
+        if len(item) > limit_bytes:
+            return True
+        return 4 * len(item) > limit_bytes and len(item.encode()) > limit_bytes
     data = item.data if isinstance(item, ExtType) else item
     return isinstance(data, bytes) and len(data) > limit_bytes
 

@@ -38,9 +38,11 @@ class PrefixTree(Generic[Value]):
 
     def _path(self, key: Any) -> list[_Node[Value]]:
         """Return the root and the nodes with whose prefixes `key` begins."""
-        path = [node := self._root]
+        node = self._root
+        path = [node]
         while (child := node.children.get(key[node.branch])) is not None and key.startswith(child.prefix):
-            path.append(node := child)
+            node = child
+            path.append(node)
         return path
 
     def setdefault(self, prefix: str | bytes, value: Value) -> Value:
@@ -48,7 +50,8 @@ class PrefixTree(Generic[Value]):
         node = self._path(prefix)[-1]
         while node.prefix != prefix:
             other = node.children.get(prefix[node.branch])
-            child: _Node[Value] = _Node(prefix if other is None else _common_start(prefix, other.prefix))
+            stem = prefix if other is None else _common_start(prefix, other.prefix)
+            child: _Node[Value] = _Node(stem)
             if other is not None:
                 child.children[other.prefix[child.branch]] = other
             node.children[prefix[node.branch]] = child
@@ -66,7 +69,8 @@ class PrefixTree(Generic[Value]):
             if node.value is not None or len(node.children) > 1:
                 return
             if node.children:
-                (parent.children[prefix[parent.branch]],) = node.children.values()
+                (only_child,) = node.children.values()
+                parent.children[prefix[parent.branch]] = only_child
             else:
                 del parent.children[prefix[parent.branch]]
             node = parent

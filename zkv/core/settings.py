@@ -614,7 +614,9 @@ class ManagerConfig:
     @property
     def amendments(self) -> dict[str, Any]:
         """The settings that must be applied to a stored cluster, by name."""
-        names = (self.given & CHANGEABLE).difference(self.keep.split(",")) if self.amend else ()
+        if not self.amend:
+            return {}
+        names = (self.given & CHANGEABLE).difference(self.keep.split(","))
         return {name: getattr(self.cluster, name) for name in sorted(names)}
 
     def check(self) -> None:

@@ -250,11 +250,9 @@ class ShardMap:
                 if not set(shard.replicas).isdisjoint(shard.wait_list):
                     raise Malformed("invalid shard map: a shard's wait list contains one of its replicas")
                 checked.add(roles)
-            if (
-                not 1 <= shard.created_epoch <= shard.epoch
-                or shard.changed > self.version
-                or (shard.withheld and shard.learners)
-            ):
+            has_valid_epochs = 1 <= shard.created_epoch <= shard.epoch
+            has_withheld_learners = shard.withheld and bool(shard.learners)
+            if not has_valid_epochs or shard.changed > self.version or has_withheld_learners:
                 raise Malformed("invalid shard map: a shard has inconsistent epochs, versions or learners")
 
     def descends_from(self, version: int) -> bool:
@@ -273,7 +271,10 @@ class ShardMap:
     def version_before(self, version: int) -> int:
         """Return the version from which `version`, this map's or an ancestor's, was derived."""
         starts = self.timelines[2::2]
-        return self.timelines[2 * starts.index(version) + 1] if version in starts else version - 1
+        if version not in starts:
+            return version - 1
+        ends = self.timelines[1::2]  # each belongs to the timeline before the corresponding start
+        return ends[starts.index(version)]
 
     @property
     def last_change(self) -> int:
@@ -317,10 +318,9 @@ class ShardMap:
         else:
             for number, shard in delta.shards.items():
                 shards[number] = shard
-        is_new_timeline = delta.version != delta.base + 1
-        timelines = (
-            (*self.timelines, delta.base, delta.version)[-TIMELINES_LIMIT:] if is_new_timeline else self.timelines
-        )
+        timelines = self.timelines
+        if delta.version != delta.base + 1:  # it starts a new timeline
+            timelines = (*timelines, delta.base, delta.version)[-TIMELINES_LIMIT:]
         return ShardMap(self.cluster, delta.version, members, tuple(shards), timelines, delta.timers or self.timers)
 
     def to_wire(self) -> list[Any]:
@@ -415,8 +415,12 @@ Clients of earlier releases ignore such a row, whereas they would refuse a map w
 def _encode_members(members: Iterable[Member]) -> list[list[Any]]:
     rows = []
     for member in members:
-        fields = _DISK_MEMBER_FIELDS if member.disk or member.former_boots else _MEMORY_MEMBER_FIELDS
-        rows.append(list(member if member.host else member[:fields]))
+        if member.host:
+            rows.append(list(member))
+        elif member.disk or member.former_boots:
+            rows.append(list(member[:_DISK_MEMBER_FIELDS]))
+        else:
+            rows.append(list(member[:_MEMORY_MEMBER_FIELDS]))
     return rows
 
 
@@ -481,7 +485,9 @@ def _decode_shards(
     sets = [tuple(unpack_u64(row)) for row in table]
     if not all(sets):
         raise Malformed("a shard has no replicas")
-    timers = _decode_timers(sets.pop()) if sets and sets[-1][0] == _TIMERS_MARK else None
+    timers = None
+    if sets and sets[-1][0] == _TIMERS_MARK:
+        timers = _decode_timers(sets.pop())
     columns = _decode_column(epochs), _decode_column(changed), _decode_column(chosen)
     wire.number(max(columns[0], default=0), wire.MAX_EPOCH)
     shards = [Shard(epoch, version, sets[position]) for epoch, version, position in zip(*columns, strict=True)]

@@ -25,7 +25,10 @@ class Shares:
 
     def add(self, user: Hashable, amount: int = 1) -> None:
         """Record that a user has taken `amount`, or has given some back if `amount` is negative."""
-        if user and (held := self._held.pop(user, 0) + amount):
+        if not user:
+            return
+        held = self._held.pop(user, 0) + amount
+        if held:
             self._held[user] = held
 
     def lacks_room(self, user: Hashable, capacity: int, amount: int = 1) -> bool:

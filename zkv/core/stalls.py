@@ -118,7 +118,8 @@ class ProgressTimers:
         stalls = []
         for cause, peer, shards, position in waits:
             key = cause, peer, position
-            waited_ms = self._waited_ms[key] = before[key] + elapsed_ms if key in before else 0.0
+            waited_ms = before[key] + elapsed_ms if key in before else 0.0
+            self._waited_ms[key] = waited_ms
             if waited_ms >= most_ms:
                 stalls.append(Stall(cause, peer, shards, int(waited_ms)))
         return stalls

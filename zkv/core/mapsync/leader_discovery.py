@@ -140,7 +140,9 @@ class LeaderDiscovery:
     def _accept_reply(self, endpoint: str, reply: Leader, now_ms: float, *, is_own_cluster: bool) -> None:
         """Switch to the sender of a LEADER reply if the search is for it, and add the managers that it lists."""
         is_current_silent = now_ms - self._current_heard_ms >= SILENT_MS
-        if self.is_searching(now_ms) and (reply.leads or (reply.store_error and is_current_silent)):
+        # A standby that cannot reach its state store is better than a silent manager, because it gives a reason.
+        explains_outage = bool(reply.store_error) and is_current_silent
+        if self.is_searching(now_ms) and (reply.leads or explains_outage):
             self.current = endpoint
         listed = reply.managers[:MAX_MANAGERS]
         if listed:

@@ -39,7 +39,8 @@ def is_published(delta: Delta, size: int, map: ShardMap) -> bool:
     be relays.
     """
     is_urgent = any(member.state != UP for member in delta.members)
-    return size <= (URGENT_BYTES if is_urgent else SHORT_BYTES) or not is_large(len(map.members), len(map.shards))
+    limit_bytes = URGENT_BYTES if is_urgent else SHORT_BYTES
+    return size <= limit_bytes or not is_large(len(map.members), len(map.shards))
 
 
 class RelayTree:
@@ -56,11 +57,12 @@ class RelayTree:
 
     def relay_of(self, boot: int, members: Mapping[int, Member]) -> Relay:
         """Return the nearest ancestor that is up, or an empty `Relay` if that is the manager."""
-        position = self._positions[boot]
-        while (position := position // FAN_OUT - 1) >= 0:
-            member = members[self._boots[position]]
+        parent = self._positions[boot] // FAN_OUT - 1
+        while parent >= 0:  # the manager is at -1
+            member = members[self._boots[parent]]
             if member.state == UP:
                 return Relay(member.boot, member.endpoint)
+            parent = parent // FAN_OUT - 1
         return Relay()
 
 
