@@ -4,6 +4,7 @@ Everything here is a pure state machine; `zkv.runtime.manager` runs it. Start re
 
 - `manager`: the step, which ties the other modules together.
 - `cluster_state`: everything that the manager knows about its cluster.
+- `invariants`: the checks of the shard map's consistency.
 - `frame_handler`: handles each incoming frame.
 - `map_builder`: computes the next version of the shard map.
 - `outbox`: queues the replies until the end of the step.

@@ -237,7 +237,7 @@ class FrameHandler:
         boot = header.sender
         roster = state.roster
         if request.reading is not None:
-            state.disk_rejoin.record_reading(boot, request, roster.awake_ms)
+            state.losses.disk_rejoin.record_reading(boot, request, roster.awake_ms)
             return
         release = Release.announced(request.version, request.features, features.enabled_in(request.settings or {}))
         if boot not in roster.members:
@@ -255,8 +255,8 @@ class FrameHandler:
             roster.set_host(boot, self._machines.host_of(request.machine, roster.members[boot].host))
         self._features.record(boot, route, release)
         if not state.diverged.is_compared(boot):  # such a node offers its copies again when it has installed the map
-            state.disk_rejoin.claim(boot, request, roster.awake_ms)
-            state.stale_offers.record(boot, header.map_version, request.stale or ())
+            state.losses.disk_rejoin.claim(boot, request, roster.awake_ms)
+            state.losses.stale_offers.record(boot, header.map_version, request.stale or ())
         for former in request.formers or ():
             state.recovery.record_known_map(former)  # the node has recovered the map of that earlier process
         self._welcome(state, route, header, request.sent_ms)
@@ -305,10 +305,10 @@ class FrameHandler:
         self._disks.record(member, disk_trouble, state.map.version_before(header.map_version))
         self.blocked_ports.record(member.boot, route, announcement.unconnected or (), state.now_ms)
         reported_stalls = list(map(Stall, *stalls)) if stalls else ()
-        state.stalls.record(member.boot, reported_stalls)
+        state.monitor.stalls.record(member.boot, reported_stalls)
         state.memory.record(member.boot, memory)
-        state.outliers.record(member.boot, announcement.outliers)
-        state.record_dump(member.boot, is_dumped=bool(announcement.is_dumped))
+        state.balancing.outliers.record(member.boot, announcement.outliers)
+        state.balancing.record_dump(member.boot, is_dumped=bool(announcement.is_dumped))
         state.memory.settings[member.boot] = settings
         if state.users.record(member.boot, users, is_recent=is_recent):
             self._outbox.reply_deferred(route, member.boot, Users)

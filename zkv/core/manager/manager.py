@@ -222,9 +222,9 @@ class Manager:
     def _update_stalls(self) -> None:
         """Update the stalls. While the cluster starts, it is normal that features wait for its nodes."""
         state = self.state
-        has_started = state.recovery.is_done and not state.starting.shards
+        has_started = state.recovery.is_done and not state.losses.starting.shards
         delaying = self._features.delaying(state.roster.members) if has_started else ()
-        state.stalls.update(state.map, delaying, self.slow_disk_ms)
+        state.monitor.stalls.update(state.map, delaying, self.slow_disk_ms)
 
     def _can_wait_for_beacon(self, frames: Sequence[tuple[bytes, bytes]]) -> bool:
         """Return whether a step has only recorded replies to an idle beacon, which the next beacon's step evaluates."""
@@ -284,7 +284,7 @@ class Manager:
             anchor=anchor,
             settings=state.take_changed_settings(),
             users=state.users.take_changed(),
-            backups=state.backups.take_changed(),
+            backups=state.admin.backups.take_changed(),
             policies=state.policies.take_changed(),
             departures=state.departures.take_changed(),
             stops=state.stops.take_changed(),
@@ -383,11 +383,16 @@ class Manager:
         refusing = [why for boot, why in full.items() if boot in state.memory.refusing]
         troubles = self._disks.troubles(members)
         reports = NodeReports(
-            roster.load, self._features.version_of, troubles, refusing, state.memory.settings, state.stalls.current
+            roster.load,
+            self._features.version_of,
+            troubles,
+            refusing,
+            state.memory.settings,
+            state.monitor.stalls.current,
         )
-        weighted = state.pressure.weighted(members.values())
-        awaited = state.lost_shards.awaited(state.map, members, state.reports.maybe_backfilled)
-        stopped = state.lost_shards.stopped_holders(state.map, state.reports.maybe_backfilled)
+        weighted = state.balancing.pressure.weighted(members.values())
+        awaited = state.losses.lost.awaited(state.map, members, state.reports.maybe_backfilled)
+        stopped = state.losses.lost.stopped_holders(state.map, state.reports.maybe_backfilled)
         now = TimeAndDate(state.clock.at(state.now_ms), self.log.wall_ms)
         health = state.health()
         waiting = state.recovery.describe_wait(members, is_starting=health.starting > 0)
@@ -405,7 +410,9 @@ class Manager:
             "reset_waits_for": sorted({members[boot].name for boots in stopped.values() for boot in boots}),
             "adopted_ms": self.log.last_ms.get("adopted"),
             "stale_copies": stale_copies(state),
-            "offering": sorted({name for shard in state.lost_shards.since_ms for name in state.offers_for(shard)}),
+            "offering": sorted(
+                {name for shard in state.losses.lost.since_ms for name in state.losses.offers_for(state.map, shard)}
+            ),
         }
         described = status(state.map, state.settings, members.values(), weighted, health, reports)
         missing = missing_nodes(state.departures.missing(), members.values())
@@ -415,10 +422,10 @@ class Manager:
             **self._features.status(members),
             "missing_nodes": missing,
             "resets": state.resets,
-            "layout": state.placement.status(),
+            "layout": state.balancing.placement.status(),
             "recovery": waiting if state.map.version else self._foreign.describe_conflict(),
-            "starting_nodes": state.starting.names if health.starting else [],
-            "reading": state.disk_rejoin.reading(roster.awake_ms),
+            "starting_nodes": state.losses.starting.names if health.starting else [],
+            "reading": state.losses.disk_rejoin.reading(roster.awake_ms),
             "unreachable": roster.unreachable(),
             "awaited": [
                 {"name": member.name, "boot": f"{member.boot:016x}", "endpoint": member.endpoint} for member in awaited
@@ -426,9 +433,9 @@ class Manager:
             "secrets": self.secrets,
             "users": {"count": len(state.users.table.users), "shared_secrets": state.users.table.shared_secrets},
             "namespaces": state.allocator.status(state.now_ms),
-            "backups": state.backups.status(state.estimate_cluster_ms()),
+            "backups": state.admin.backups.status(state.estimate_cluster_ms()),
             "time_offset_s": now.offset_s if now.cluster_ms else None,
-            "gateways": state.gateways.status(state.now_ms),
+            "gateways": state.admin.gateways.status(state.now_ms),
             "rejected": dict(self.rejections.counts),
             "visitors": self._foreign.waiting_nodes(state.now_ms),
             **{name: text for name, text in optional.items() if text},
@@ -490,9 +497,9 @@ class Manager:
     @property
     def placement(self) -> PlacementSource:
         """The state of the placement file."""
-        return self.state.placement
+        return self.state.balancing.placement
 
     @property
     def scheduler(self) -> Scheduler:
         """The target placement and the moves towards it."""
-        return self.state.scheduler
+        return self.state.balancing.scheduler

@@ -67,9 +67,9 @@ class MapBuilder:
         else:
             shards = self._fail_over(version)
             shards.update(self._adopt_copies(restored=shards))
-            if is_tick and state.disk_rejoin:
+            if is_tick and state.losses.disk_rejoin:
                 shards.update(self._adopt_last_logged(restored=shards))
-            if is_tick or state.lost_shards.reset_requested:
+            if is_tick or state.losses.lost.reset_requested:
                 shards.update(self._reset_lost(restored=shards))
             if state.roster.stopping and not shards:
                 shards = self._hand_over()
@@ -100,8 +100,8 @@ class MapBuilder:
         state = self._state
         candidates = state.roster.candidates()
         epoch = first_epoch(state.log.wall_ms)
-        if state.placement.layout is not None:
-            return state.placement.initial_entries(candidates, epoch)
+        if state.balancing.placement.layout is not None:
+            return state.balancing.placement.initial_entries(candidates, epoch)
         if len(candidates) < state.settings.nodes:
             return {}
         return initial_entries(candidates, state.settings, epoch)
@@ -112,7 +112,7 @@ class MapBuilder:
         roster = state.roster
         recovery = state.recovery
         if not recovery.try_finish(roster.members, roster.awake_ms):
-            is_news = recovery.is_stuck and not self._has_logged_stuck and not state.starting.shards
+            is_news = recovery.is_stuck and not self._has_logged_stuck and not state.losses.starting.shards
             if is_news:
                 text = recovery.describe_wait(roster.members)
                 if text:
@@ -120,7 +120,7 @@ class MapBuilder:
                     state.log.add("manager", text)
             return None
         version = self._timeline_start()
-        state.disk_rejoin.is_map_unconfirmed = not recovery.heard_any
+        state.losses.disk_rejoin.is_map_unconfirmed = not recovery.heard_any
         shards = self._fail_over(version)
         if recovery.adopted or not recovery.heard_all:
             shards = with_raised_epochs(state.map, shards, version, roster.members, state.reports.active)
@@ -138,12 +138,12 @@ class MapBuilder:
         roster = state.roster
         reports = state.reports
         liveness = state.liveness
-        has_changed = roster.dirty or not state.lost_shards.is_current
+        has_changed = roster.dirty or not state.losses.lost.is_current
         if has_changed:
-            lost = state.lost_shards.refresh(state.map, roster.members, reports.backfilled, roster.awake_ms)
+            lost = state.losses.lost.refresh(state.map, roster.members, reports.backfilled, roster.awake_ms)
             if lost:
-                state.stale_offers.last_loss = version
-            state.durations.record_loss(lost, state.now_ms)
+                state.losses.stale_offers.last_loss = version
+            state.monitor.durations.record_loss(lost, state.now_ms)
         may_have_failures = has_changed or self._postponed or bool(liveness.pairs)
         if not may_have_failures and not reports.exhausted:
             return self._restore_from_disks(version)
@@ -163,18 +163,20 @@ class MapBuilder:
         self._postponed = changes.postponed
         shards = changes.shards | self._restore_from_disks(version)
         if shards:
-            state.graceful_moves.end(shards)
-            state.durations.start_takeover(shards, state.now_ms)
+            state.monitor.graceful_moves.end(shards)
+            state.monitor.durations.start_takeover(shards, state.now_ms)
         return shards
 
     def _restore_from_disks(self, version: int) -> dict[int, Shard]:
         """Return entries that give lost shards to the nodes that have restarted with their data (SAFETY 35)."""
         state = self._state
-        if not (state.disk_rejoin and state.lost_shards.since_ms):
+        if not (state.losses.disk_rejoin and state.losses.lost.since_ms):
             return {}
-        lost = sorted(state.lost_shards.since_ms)
-        state.disk_rejoin.detect_rollbacks(state.map, lost, state.roster.members, state.reports.active, state.disks)
-        restored = state.disk_rejoin.restore(
+        lost = sorted(state.losses.lost.since_ms)
+        state.losses.disk_rejoin.detect_rollbacks(
+            state.map, lost, state.roster.members, state.reports.active, state.disks
+        )
+        restored = state.losses.disk_rejoin.restore(
             state.map,
             lost,
             state.roster.members,
@@ -187,7 +189,7 @@ class MapBuilder:
             state.settings,
         )
         if restored:
-            state.lost_shards.is_current = False
+            state.losses.lost.is_current = False
             text = f"restored {len(restored)} shards from disk"
             warning = self._describe_staleness(restored)
             if warning:
@@ -199,7 +201,7 @@ class MapBuilder:
     def _describe_staleness(self, restored: dict[int, Shard]) -> str | None:
         """Return a warning if the `restored` shards may lack acknowledged writes."""
         map = self._state.map
-        rejoin = self._state.disk_rejoin
+        rejoin = self._state.losses.disk_rejoin
         missing: set[int] = set()
         if self._state.recovery.adopted:
             missing = rejoin.missing_replicas(map.shards[number] for number in restored)
@@ -222,15 +224,17 @@ class MapBuilder:
         """Return the entries for the copies that an operator has adopted in this step (SAFETY 67)."""
         state = self._state
         members = self._state.roster.members
-        requested = state.stale_offers.requested
-        state.stale_offers.requested = {}
+        requested = state.losses.stale_offers.requested
+        state.losses.stale_offers.requested = {}
         made = {
             number: adopted_entry(state.map, members, state.reports.active, offer, state.log.wall_ms)
             for number, offer in requested.items()
-            if number in state.lost_shards.since_ms and number not in restored and offer in state.copies_of(number)
+            if number in state.losses.lost.since_ms
+            and number not in restored
+            and offer in state.losses.copies_of(state.map, number)
         }
         if made:
-            state.lost_shards.is_current = False
+            state.losses.lost.is_current = False
             names = join_names(sorted({members[entry.primary].name for entry in made.values()}))
             text = f"an operator adopted the copies of {len(made)} shards on {names}, which may lack later writes"
             if any(requested[number].copy.is_incomplete for number in made):
@@ -245,14 +249,14 @@ class MapBuilder:
         if state.diverged.names(roster.awake_ms):
             return {}  # such a node may have newer data
         made = {}
-        for number in state.lost_shards.since_ms:
-            offer = state.disk_rejoin.last_logged(
+        for number in state.losses.lost.since_ms:
+            offer = state.losses.disk_rejoin.last_logged(
                 number, state.map.shards[number], roster.members, state.liveness.fresh, roster.awake_ms, state.settings
             )
-            if offer is not None and number not in restored and state.knows_copies_of(number):
+            if offer is not None and number not in restored and state.losses.knows_copies_of(state.map, number):
                 made[number] = adopted_entry(state.map, roster.members, state.reports.active, offer, state.log.wall_ms)
         if made:
-            state.lost_shards.is_current = False
+            state.losses.lost.is_current = False
             names = join_names(sorted({roster.members[entry.primary].name for entry in made.values()}))
             text = f"restored {len(made)} shards from the disks of {names}, because later replicas had no working disk"
             self.stale_data_warning = f"DATA MAY BE OLD: {text}; nothing is missing if those disks were only full"
@@ -264,23 +268,23 @@ class MapBuilder:
         state = self._state
         roster = state.roster
         if state.settings.on_loss == "reset":
-            state.lost_shards.spare(filter(state.restored_holders, state.lost_shards.since_ms), roster.awake_ms)
-        due = state.lost_shards.due_for_reset(
+            state.losses.lost.spare(filter(state.losses.restored_holders, state.losses.lost.since_ms), roster.awake_ms)
+        due = state.losses.lost.due_for_reset(
             state.map, roster.members, state.reports.maybe_backfilled, roster.awake_ms
         )
-        due = [number for number in due if number not in restored and not state.offers_for(number)]
-        due = [number for number in due if not state.restored_holders(number)]
+        due = [number for number in due if number not in restored and not state.losses.offers_for(state.map, number)]
+        due = [number for number in due if not state.losses.restored_holders(number)]
         if not due or state.diverged.names(roster.awake_ms):
             return {}
-        state.scheduler.update_target(state.view(), at_once=True)
-        return state.lost_shards.reset(state.map, roster.members, due, state.scheduler.target)
+        state.balancing.scheduler.update_target(state.view(), at_once=True)
+        return state.losses.lost.reset(state.map, roster.members, due, state.balancing.scheduler.target)
 
     def _hand_over(self) -> dict[int, Shard]:
         """Return the entries that take stopping nodes out of their shards (SAFETY 72)."""
         state = self._state
         shards = state.stops.hand_over(state.map, state.reports, state.liveness.fresh, state.disks)
         if shards:
-            state.graceful_moves.end(shards)
+            state.monitor.graceful_moves.end(shards)
             state.log.add("stop", f"stopping nodes have left {len(shards)} shards", shards=len(shards))
         return shards
 
@@ -303,10 +307,12 @@ class MapBuilder:
         """Update the target as if the nodes that have stopped as planned still had their shards."""
         state = self._state
         stops = self._state.stops
-        scheduler = self._state.scheduler
+        scheduler = self._state.balancing.scheduler
         dismissed = {departure.member.name for departure in state.departures.stored if departure.is_dismissed}
-        stops.review(state.map, state.disk_rejoin.reading(state.roster.awake_ms), dismissed, state.settings.min_in_sync)
-        eligible = [*view.eligible, *state.pressure.weighted(stops.absent())]
+        stops.review(
+            state.map, state.losses.disk_rejoin.reading(state.roster.awake_ms), dismissed, state.settings.min_in_sync
+        )
+        eligible = [*view.eligible, *state.balancing.pressure.weighted(stops.absent())]
         scheduler.update_target(view._replace(map=stops.as_if_present(state.map, scheduler.wanted), eligible=eligible))
         if not scheduler.is_planning:
             stops.forget_returned()
@@ -318,14 +324,14 @@ class MapBuilder:
         if state.roster.stopping:
             self._plan_around_stops(view)
         else:
-            state.scheduler.update_target(view)
-        changes = state.scheduler.next_changes(view)
-        state.durations.record_promotions(state.map, changes.promoted, state.now_ms)
+            state.balancing.scheduler.update_target(view)
+        changes = state.balancing.scheduler.next_changes(view)
+        state.monitor.durations.record_promotions(state.map, changes.promoted, state.now_ms)
         moves = changes.kinds[MoveKind.MOVE]
         if moves:
             state.log.add("move", f"started moving replicas of {moves} shards", shards=moves)
         handovers = changes.kinds[MoveKind.HANDOVER]
         if handovers:
             state.log.add("handover", f"handed over {handovers} shards to a new primary", shards=handovers)
-        state.graceful_moves.begin(changes.graceful, state.now_ms)
+        state.monitor.graceful_moves.begin(changes.graceful, state.now_ms)
         return changes.shards

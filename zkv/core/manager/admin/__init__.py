@@ -8,11 +8,13 @@
 - `backup_commands`: those with which backup processes report.
 - `backup_reports`: the state of automatic backups.
 - `gateway_reports`: the gateways that are running.
+- `records`: the state that commands keep between their requests.
 - `refusal`: the error with which a command is refused.
 - `preview`: the incremental computation behind the plan and rebalance commands.
 - `status`: the body of the STATUS reply.
 - `full_nodes`: whether one key, one shard or all of its data fills a node.
 - `health`: whether the cluster is healthy, healing, degraded or unavailable.
+- `health_monitor`: the cached health, and the timers of moves, repairs and stalls.
 - `stall_reports`: the nodes that run but make no progress, and why.
 - `capacity`: memory use against limits, and whether the data fits on fewer nodes.
 - `failure_impact`: what the loss of a host or a zone would cost.

@@ -18,14 +18,14 @@ def _report(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     report = BackupReport.from_wire(args)
     cluster = wire.number(args["cluster"])
     if cluster in (0, state.map.cluster):
-        state.backups.record(report, state.estimate_cluster_ms())
+        state.admin.backups.record(report, state.estimate_cluster_ms())
     return {"cluster": state.map.cluster}
 
 
 def _forget(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Stop expecting the backups of the schedule "name", or of all schedules."""
     name = args.get("name")
-    return {"forgotten": state.backups.forget(None if name is None else wire.text(name))}
+    return {"forgotten": state.admin.backups.forget(None if name is None else wire.text(name))}
 
 
 BACKUP_VERBS: Final[Mapping[str, Callable[[ClusterState, Mapping[str, Any]], dict[str, Any]]]] = {

@@ -51,7 +51,7 @@ def record(state: ClusterState, route: bytes, args: Mapping[str, Any]) -> dict[s
     recent = state.log.after(state.log.last - REPEATS_SEARCHED, REPEATS_SEARCHED)
     if any((event.get("request"), event.get("user")) == (request, user) for event in recent):
         return {}
-    if isinstance(route, ClientRoute) and not state.client_events.take(route.user, state.now_ms):
+    if isinstance(route, ClientRoute) and not state.admin.client_events.take(route.user, state.now_ms):
         raise CommandRefused(f"{who} has added too many events recently")
     account = _NOT_IN_ACCOUNTS.sub("?", account[:ACCOUNT_CHARS])
     if namespace:

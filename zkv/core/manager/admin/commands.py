@@ -44,7 +44,7 @@ def execute(state: ClusterState, command: Admin, route: bytes = b"") -> AdminRep
         return _reply(lambda: record(state, route, command.arguments))
     if command.verb == REPORT_GATEWAY:
         shares = {"has_several_users": state.users.table.has_several}  # a gateway cannot read the users
-        return _reply(lambda: state.gateways.record(route, command.arguments, state.now_ms) | shares)
+        return _reply(lambda: state.admin.gateways.record(route, command.arguments, state.now_ms) | shares)
     verb = VERBS.get(command.verb)
     if verb is None:
         known = ", ".join(sorted(VERBS))
@@ -62,7 +62,7 @@ def _reply(run: Callable[[], dict[str, Any]]) -> AdminReply:
 def _drain(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Start moving all copies off a node, which then leaves the cluster."""
     _require_formed(state)
-    if state.placement.layout is not None:
+    if state.balancing.placement.layout is not None:
         raise CommandRefused("cannot drain a node while a placement file is in use: remove the node from that file")
     name = _string_argument(args, "name")
     if any(departure.member.name == name for departure in state.departures.missing()):
@@ -89,7 +89,7 @@ def _drain(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
         )
     short = None
     if not force:
-        short = find_shortage(state.map, state.pressure.weighted(left), roster.load, state.settings)
+        short = find_shortage(state.map, state.balancing.pressure.weighted(left), roster.load, state.settings)
     if short:
         raise CommandRefused(
             f"the data would not fit on the {len(left)} remaining nodes: {short.name} would need about "
@@ -97,7 +97,7 @@ def _drain(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
             f"{short.limit_bytes}; add a node first, or use force"
         )
     roster.drain(member.boot, True, force)
-    state.scheduler.mark_changed(range(len(state.map.shards)))
+    state.balancing.scheduler.mark_changed(range(len(state.map.shards)))
     held = roster.load.get(member.boot, Load())
     _, copies = count_copies(state.map)
     return {"name": member.name, "shards": copies[member.boot], "bytes": held.bytes}
@@ -128,7 +128,7 @@ def _forget(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
 
 def _plan(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Return the moves that a rebalance would make, or {"planning": True} while they are being computed."""
-    return state.preview.advance(lambda: _plan_replies(state), state.roster.awake_ms)
+    return state.admin.preview.advance(lambda: _plan_replies(state), state.roster.awake_ms)
 
 
 def _rebalance(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
@@ -137,7 +137,7 @@ def _rebalance(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     if "planning" not in reply:
         state.roster.end_probations()
         state.stops.end_waits()
-        state.scheduler.reset_target()
+        state.balancing.scheduler.reset_target()
     return reply
 
 
@@ -145,7 +145,7 @@ def _plan_replies(state: ClusterState) -> Iterator[dict[str, Any]]:
     """Compute a new placement from the current copies, and yield the reply to each request for it."""
     _require_formed(state)
     map = state.map
-    layout = state.placement.layout
+    layout = state.balancing.placement.layout
     eligible = state.roster.eligible_members(on_probation=True)
     if layout is not None:
         names = {member.name: member.boot for member in eligible}
@@ -155,7 +155,7 @@ def _plan_replies(state: ClusterState) -> Iterator[dict[str, Any]]:
         return
     if not eligible:
         raise CommandRefused("no node is available to hold shards: start a node, or cancel a drain")
-    eligible = state.pressure.weighted(eligible)
+    eligible = state.balancing.pressure.weighted(eligible)
     current = [shard.replicas for shard in map.shards]
     view = state.view()
     replicas = state.settings.replicas
@@ -215,7 +215,7 @@ def _advise(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     _, copies = count_copies(state.map)
     full = explain_full_nodes(state.map, state.roster.members, state.roster.load, state.memory)
     reply = advise(eligible, state.roster.load, copies, state.settings.replicas, full)
-    if state.placement.layout is not None and reply["advice"] != "none":
+    if state.balancing.placement.layout is not None and reply["advice"] != "none":
         suggestion = "adding a node to" if reply["advice"] == "add" else f"removing {reply['node']} from"
         reason = f"a placement file is in use; consider {suggestion} it: {reply['reason']}"
         return {**reply, "advice": "none", "node": None, "reason": reason}
@@ -289,7 +289,7 @@ def _raise_epochs(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any
 
 def _report_blocked(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Record that a node is waiting for its disk. A thread of the node sends this, since its event loop cannot."""
-    state.stalls.record_blocked(wire.number(args.get("boot")), wire.number(args.get("duration_ms"), MAX_COUNT))
+    state.monitor.stalls.record_blocked(wire.number(args.get("boot")), wire.number(args.get("duration_ms"), MAX_COUNT))
     return {}
 
 

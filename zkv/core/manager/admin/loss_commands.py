@@ -24,21 +24,21 @@ def _reset(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Re-create lost shards empty, provided that no in-sync replica can still have their data."""
     requested = _lost_shards(state, args, "reset")
     for number in requested:
-        offering = state.offers_for(number)
+        offering = state.losses.offers_for(state.map, number)
         if offering:
             raise CommandRefused(f"cannot reset shard {number}: {describe_offers(offering)}")
-        holders = state.restored_holders(number)
+        holders = state.losses.restored_holders(number)
         if holders:
             raise CommandRefused(
                 f"cannot reset shard {number}: its data is in a copied directory or a backup on {join_names(holders)}; "
                 "run zkv admin adopt-shards --all-lost"
             )
-        if state.disk_rejoin.has_unreported_copy(number, state.map.shards[number], state.roster.members):
+        if state.losses.disk_rejoin.has_unreported_copy(number, state.map.shards[number], state.roster.members):
             raise CommandRefused(f"cannot reset shard {number}: a node has just returned with a copy; see zkv status")
     replaced = _require_dead(state, requested, "reset")
-    state.scheduler.update_target(state.view(), at_once=True)
-    unplaceable = [number for number in requested if not state.scheduler.target[number]]
-    if unplaceable and state.placement.layout is not None:
+    state.balancing.scheduler.update_target(state.view(), at_once=True)
+    unplaceable = [number for number in requested if not state.balancing.scheduler.target[number]]
+    if unplaceable and state.balancing.placement.layout is not None:
         raise CommandRefused(
             f"cannot reset shard {unplaceable[0]}: none of its nodes in the placement file is up; "
             "list another node there"
@@ -48,7 +48,7 @@ def _reset(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
             f"cannot reset shard {unplaceable[0]}: no node is available to hold it; start a node first"
         )
     _mark_dead(state, replaced)
-    state.lost_shards.reset_requested.update(requested)
+    state.losses.lost.reset_requested.update(requested)
     return {"reset": sorted(set(requested))}
 
 
@@ -64,10 +64,10 @@ def _adopt(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     waiting = state.recovery.describe_wait(roster.members)
     if waiting:
         raise CommandRefused(f"cannot adopt shards yet: {waiting}")
-    reading = sorted(state.disk_rejoin.reading(roster.awake_ms))
+    reading = sorted(state.losses.disk_rejoin.reading(roster.awake_ms))
     if reading:
         raise CommandRefused(f"cannot adopt shards yet: wait for {join_names(reading)}, whose data may be newer")
-    if not all(map(state.knows_copies_of, requested)):
+    if not all(state.losses.knows_copies_of(state.map, number) for number in requested):
         return {"waiting": True}
     chosen = _newest_offers(state, requested, name)
     lacking = [number for number in requested if number not in chosen]
@@ -80,13 +80,13 @@ def _adopt(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     replaced = _require_dead(state, chosen, "adopt")
     if not args.get("dry_run"):
         _mark_dead(state, replaced)
-        state.stale_offers.requested.update(chosen)
+        state.losses.stale_offers.requested.update(chosen)
     return {"copies": copies}
 
 
 def stale_copies(state: ClusterState) -> list[dict[str, Any]]:
     """Return the newest copies of the lost shards, for STATUS."""
-    lost = sorted(state.lost_shards.since_ms.keys() - state.starting.shards)
+    lost = sorted(state.losses.lost.since_ms.keys() - state.losses.starting.shards)
     return _describe(state, _newest_offers(state, lost).values()) if lost else []
 
 
@@ -94,7 +94,9 @@ def _newest_offers(state: ClusterState, shards: Iterable[int], name: object = No
     members = state.roster.members
     chosen = {}
     for number in shards:
-        best = newest(offer for offer in state.copies_of(number) if name in (None, members[offer.boot].name))
+        best = newest(
+            offer for offer in state.losses.copies_of(state.map, number) if name in (None, members[offer.boot].name)
+        )
         if best is not None:
             chosen[number] = best
     return chosen
@@ -113,7 +115,9 @@ def _describe(state: ClusterState, offers: Iterable[Offer]) -> list[dict[str, An
     members = state.roster.members
     groups: dict[tuple[Any, ...], list[int]] = defaultdict(list)
     for boot, copy in offers:
-        ahead = newest(other for other in state.copies_of(copy.shard) if other.copy.position > copy.position)
+        ahead = newest(
+            other for other in state.losses.copies_of(state.map, copy.shard) if other.copy.position > copy.position
+        )
         later_writes_on = members[ahead.boot].name if ahead else None
         flaws = copy.is_restored, copy.is_incomplete, later_writes_on
         groups[members[boot].name, since_ms(copy), *flaws].append(copy.shard)
@@ -125,10 +129,10 @@ def _lost_shards(state: ClusterState, args: Mapping[str, Any], verb: str) -> lis
     if not state.map.version:
         raise CommandRefused("the cluster has not formed yet: wait until all its nodes have joined")
     count = len(state.map.shards)
-    starting = f": wait for {join_names(state.starting.names)} to start" if state.starting.shards else ""
+    starting = f": wait for {join_names(state.losses.starting.names)} to start" if state.losses.starting.shards else ""
     requested = args.get("shards")
     if requested is None:
-        requested = sorted(state.lost_shards.since_ms.keys() - state.starting.shards)
+        requested = sorted(state.losses.lost.since_ms.keys() - state.losses.starting.shards)
         if not requested:
             raise CommandRefused(f"no shard is lost{starting}")
     if not isinstance(requested, list) or not all(type(shard) is int and 0 <= shard < count for shard in requested):
@@ -137,9 +141,9 @@ def _lost_shards(state: ClusterState, args: Mapping[str, Any], verb: str) -> lis
     if diverged:
         raise CommandRefused(f"cannot {verb} shards while a node may have their data; {describe_diverged(diverged)}")
     for number in requested:
-        if number in state.starting.shards:
+        if number in state.losses.starting.shards:
             raise CommandRefused(f"shard {number} is not lost{starting}")
-        if number not in state.lost_shards.since_ms:
+        if number not in state.losses.lost.since_ms:
             raise CommandRefused(f"shard {number} is not lost")
     return requested
 

@@ -1,6 +1,7 @@
 """The manager's decisions about the replicas of each shard.
 
 - `reconfigure`: the changes that must follow at once when members fail or return.
+- `balancing`: the scheduler, together with everything that influences its target.
 - `scheduler`: the target placement, and the throttling of moves towards it.
 - `move_budget`: how many bytes may be moving to a node.
 - `moves`: the next change of one shard towards its target.
@@ -11,6 +12,7 @@
 - `memory_pressure`: weight factors that move copies off nodes that are short of memory.
 - `heavy_shards`: shards that are much larger than the others, and stay in place while those move.
 - `outliers`: moves that spread the largest and the busiest shards over the nodes.
+- `losses`: keeps the next four modules in step, and finds the copies of a lost shard.
 - `lost_shards`: shards without a replica that is up, and their reset.
 - `starting_shards`: those of them for which a node is on its way back.
 - `disk_rejoin`: the recovery of lost shards from the disks of restarted nodes.

@@ -158,9 +158,9 @@ class MapAdoption:
             new.cluster,
             settings.with_timers(timers_after(old.timers, new.timers)),
             new,
-            state.placement.text,
+            state.balancing.placement.text,
             state.resets,
-            factors=state.pressure.factors,
+            factors=state.balancing.pressure.factors,
         )
         if is_same_cluster:
             adopted = replace(
@@ -168,7 +168,7 @@ class MapAdoption:
                 features=self._features.enabled,
                 anchor=state.clock.anchor,
                 users=state.users.table,
-                backups=state.backups.stored,
+                backups=state.admin.backups.stored,
                 policies=state.policies.table,
                 departures=state.departures.stored,
             )
@@ -224,7 +224,7 @@ def has_newer_settings(theirs: ShardMap, state: ClusterState) -> bool:
     """
     own = state.map
     is_ahead = not own.descends_from(theirs.version) and theirs.version > state.diverged.highest_version
-    is_doubtful = state.disk_rejoin.is_map_unconfirmed or not state.recovery.is_done
+    is_doubtful = state.losses.disk_rejoin.is_map_unconfirmed or not state.recovery.is_done
     return is_ahead and is_doubtful and own.last_change == theirs.last_change
 
 

@@ -230,7 +230,7 @@ def test_report_of_unknown_or_foreign_shards_is_ignored() -> None:
     hello = Announcement(__version__, sorted(features.SUPPORTED), "", [], outliers=report)
     harness.step([harness.frame(wire.HELLO, "A", CODECS[Announcement].encode(hello))])
     ManagerHarness.run(harness, 2 * HOLD_MS)
-    assert not harness.manager.state.outliers.large | harness.manager.state.outliers.busy
+    assert not harness.manager.state.balancing.outliers.large | harness.manager.state.balancing.outliers.busy
 
 
 @pytest.mark.parametrize("seed", range(20))
