@@ -30,7 +30,7 @@ def check_stalls_end(sim: SimCluster, wait: Wait) -> None:
 
     def unexplained() -> list[str]:
         gone = {name for name, node in sim.nodes.items() if not _runs(node)}
-        found = sim.manager.core.state.stalls.current if sim.manager.alive else []
+        found = sim.manager.core.state.monitor.stalls.current if sim.manager.alive else []
         if _has_unresolvable_locks(sim):
             found = [stall for stall in found if stall["cause"] != stalls.LOCKS]
         return [stall["text"] for stall in found if gone.isdisjoint((stall["node"], stall["peer"]))]

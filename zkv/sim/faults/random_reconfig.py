@@ -82,7 +82,7 @@ class RandomManager(Manager):
             return None
         number = self._rng.choice(many)
         shard = old.shards[number]
-        if self.state.disk_rejoin.is_map_unconfirmed and not old.has_replica_up(shard):
+        if self.state.losses.disk_rejoin.is_map_unconfirmed and not old.has_replica_up(shard):
             return None  # SAFETY 30 forbids this change
         wait = wait_list(shard, shard.replicas, old.members, self.state.reports.active[number] == shard.epoch)
         entry = Shard(shard.epoch + 1, version, shard.replicas, (), wait, shard.created_epoch, shard.withheld)

@@ -52,7 +52,14 @@ def rule_56_undeclared_operations_admitted(patch: Patch) -> None:
 @user_mutation
 def rule_56_incomplete_name_accepted(patch: Patch) -> None:
     """A tuple prefix that ends within the name of a namespace counts as one of the namespace with the shorter name."""
-    patch.edit(namespaces, "owner_of", 'b":" not in stored[len(_NAMESPACED_TUPLES[0]) :]', "False")
+
+    def owner_of(stored: str | bytes) -> str | None:
+        if isinstance(stored, bytes) and stored.startswith(namespaces._NAMESPACED_TUPLES):
+            return namespaces.split(stored)[0] or None
+        owner: str | None = original(stored)
+        return owner
+
+    original = patch.set(namespaces, "owner_of", owner_of)
 
 
 @user_mutation

@@ -30,7 +30,7 @@ from zkv.core.node.storage.sessions import BatchRecord
 from zkv.core.node.storage.timing_wheel import TimingWheel
 from zkv.core.node.storage.watch_history import History
 from zkv.core.protocol import wire
-from zkv.core.shardmap import Delta
+from zkv.core.shardmap import UP, Delta
 from zkv.sim.mutations import (  # noqa: F401
     access_catalog,
     cache_catalog,
@@ -202,9 +202,12 @@ def moves_omit_wait_list(patch: Patch) -> None:
     A shard moves from P to N, but P does not receive the new map. N accepts a write at once, and P returns the old
     value until its lease expires. A removed backup can do the same under its read lease.
     """
-    patch.edit(
-        scheduler, "next_entry", "active == shard.epoch)", "active == shard.epoch) if withheld is not None else ()"
-    )
+
+    def next_entry(*args: Any, withheld: bool | None = None) -> Any:
+        entry = original(*args, withheld=withheld)
+        return entry._replace(wait_list=()) if withheld is None else entry
+
+    original = patch.set(scheduler, "next_entry", next_entry)
 
 
 @blind_mutation
@@ -214,7 +217,7 @@ def returned_members_never_trusted(patch: Patch) -> None:
     B was briefly partitioned long ago. Now P, which shares a shard with B, falls silent. The manager finds no trusted
     replica, so the shard is unavailable until P returns, although B has all of its data.
     """
-    patch.edit(Roster, "_trusted", "awake_ms - since_ms", "since_ms - awake_ms")
+    patch.set(Roster, "_forget_old_returns", lambda self: None)
 
 
 @blind_mutation
@@ -224,7 +227,11 @@ def restarted_managers_run_ahead(patch: Patch) -> None:
     Its cluster time is then ahead by as long as it has listened. Existing nodes adjust slowly, but a new node adopts
     that time at once, and expires entries early when it becomes a primary.
     """
-    patch.edit(ClusterClock, "observe", "cluster_ms - now_ms", "cluster_ms - self._since_ms")
+
+    def record_lower_bound(self: ClusterClock, cluster_ms: int, then_ms: float) -> None:
+        original(self, cluster_ms, self._since_ms)
+
+    original = patch.set(ClusterClock, "_record_lower_bound", record_lower_bound)
 
 
 @blind_mutation
@@ -234,7 +241,13 @@ def postponed_change_forgotten(patch: Patch) -> None:
     P is down while its backup B is briefly suspected, so the failover is postponed. B's next heartbeat clears the
     suspicion without a change of state. The shard stays with P and is unavailable.
     """
-    patch.edit(MapBuilder, "_fail_over", "self._postponed = changes.postponed", "self._postponed = False")
+
+    def fail_over(self: MapBuilder, version: int) -> Any:
+        shards = original(self, version)
+        self._postponed = False
+        return shards
+
+    original = patch.set(MapBuilder, "_fail_over", fail_over)
 
 
 @blind_mutation
@@ -316,7 +329,13 @@ def backfilled_learner_not_promoted(patch: Patch) -> None:
     P is the only replica of a shard and has reported the backfill of L. P crashes before L is promoted. The shard stays
     unavailable, although L has all of its data.
     """
-    patch.edit(reconfigure, "survivors", "keep = stay + ready", "keep = stay and stay + ready")
+
+    def survivors(shard: Any, members: Any, *args: Any) -> Any:
+        if all(members[boot].state != UP for boot in shard.replicas):
+            return reconfigure.Survivors(shard.replicas, shard.learners)
+        return original(shard, members, *args)
+
+    original = patch.set(reconfigure, "survivors", survivors)
 
 
 @blind_mutation

@@ -22,15 +22,13 @@ from zkv.core.client.pause_detector import PauseDetector
 from zkv.core.client.routing import Router
 from zkv.core.client.sending import Sender
 from zkv.core.dates import TimeAndDate
+from zkv.core.manager import frame_handler
 from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.manager.effects import Persist, Publish
-from zkv.core.manager.frame_handler import FrameHandler
 from zkv.core.manager.manager import Manager
-from zkv.core.manager.membership import admission
+from zkv.core.manager.membership import admission, probes
 from zkv.core.manager.membership.failure_detector import FailureDetector
-from zkv.core.manager.membership.probes import Probes
-from zkv.core.manager.shards import lost_shards, reconfigure
-from zkv.core.manager.shards.disk_rejoin import DiskRejoin
+from zkv.core.manager.shards import disk_rejoin, lost_shards, primary_reports, reconfigure
 from zkv.core.manager.shards.primary_reports import PrimaryReports
 from zkv.core.manager.state.election import Election
 from zkv.core.manager.state.leadership import Leadership
@@ -125,12 +123,13 @@ def mutated(name: str) -> Iterator[None]:
 @mutation
 def rule_01_learners_promoted_before_backfill(patch: Patch) -> None:
     """The manager promotes learners to in-sync replicas before their backfill is reported complete."""
-    patch.edit(
-        PrimaryReports,
-        "on_delta",
-        "self.backfilled.pop(number, None)",
-        "self.backfilled[number] = set(map.shards[number].learners)",
-    )
+
+    def on_delta(self: PrimaryReports, delta: Any, map: ShardMap) -> None:
+        original(self, delta, map)
+        for number in delta.shards:
+            self.backfilled[number] = set(map.shards[number].learners)
+
+    original = patch.set(PrimaryReports, "on_delta", on_delta)
 
 
 @mutation
@@ -395,7 +394,11 @@ def rule_22_backfill_reported_before_commit_point(patch: Patch) -> None:
 @mutation
 def rule_22_stale_reports_accepted(patch: Patch) -> None:
     """The manager accepts backfill reports from an earlier epoch."""
-    patch.edit(PrimaryReports, "record_backfilled", "shard.epoch == epoch and ", "")
+
+    def is_current_backfill(shard: Any, epoch: int, primary: int, learner: int) -> Any:
+        return original(shard, shard.epoch, primary, learner)
+
+    original = patch.set(primary_reports, "_is_current_backfill", is_current_backfill)
 
 
 @mutation
@@ -771,13 +774,13 @@ def member_refused_for_unrelated_lost_change(patch: Patch) -> None:
 @mutation
 def rule_31_own_pause_counts_as_silence(patch: Patch) -> None:
     """The manager counts the time for which it was paused as silence of the nodes."""
-    patch.edit(FailureDetector, "tick", "gap <= self.beacon_interval_ms + self._heartbeat_ms", "True")
+    patch.set(FailureDetector, "_is_pause", lambda self, gap_ms: False)
 
 
 @mutation
 def rule_32_forwarder_refusal_proves_death(patch: Patch) -> None:
     """The manager takes a refused connection as proof of death, even if the port belongs to a forwarder."""
-    patch.edit(Probes, "request", "member.owns_port and member.stack", "True")
+    patch.set(probes, "_refusal_proves_death", lambda member: True)
 
 
 @mutation
@@ -1056,7 +1059,7 @@ def rule_34_replies_before_wal_records(patch: Patch) -> None:
 @disk_mutation
 def rule_35_shard_restored_from_out_of_sync_node(patch: Patch) -> None:
     """The manager restores a shard from any node that once held it, even one that was no longer in sync."""
-    patch.edit(DiskRejoin, "restore", " and not replicas.isdisjoint(claim.formers)", "")
+    patch.set(disk_rejoin, "_was_in_sync", lambda claim, replicas: True)
 
 
 @disk_mutation
@@ -1068,19 +1071,24 @@ def rule_35_synced_backfill_discarded(patch: Patch) -> None:
 @disk_mutation
 def rule_36_copy_replaces_live_member(patch: Patch) -> None:
     """The manager lets a node with a copy of a member's data replace that member while it still responds."""
-    patch.edit(admission, "_retire_formers", "if roster.is_responsive(former.boot):", "if False:")
+    patch.set(admission, "_is_still_running", lambda roster, former: False)
 
 
 @disk_mutation
 def rule_37_shard_restored_from_oldest_copies(patch: Patch) -> None:
     """The manager restores a shard from the recovered copies that are furthest behind."""
-    patch.edit(DiskRejoin, "restore", "max(returned.values())", "min(returned.values())")
+
+    def oldest_copies(positions: dict[int, int]) -> list[int]:
+        oldest = min(positions.values())
+        return [boot for boot, position in positions.items() if position == oldest]
+
+    patch.set(disk_rejoin, "_furthest_copies", oldest_copies)
 
 
 @mutation
 def rule_38_manager_accepts_member_frames_from_clients(patch: Patch) -> None:
     """The manager accepts members-only messages, such as a proof of death, from clients."""
-    patch.edit(FrameHandler, "receive", "isinstance(route, ClientRoute)", "False")
+    patch.set(frame_handler, "_is_from_client", lambda route: False)
 
 
 @mutation
@@ -1092,25 +1100,25 @@ def rule_38_nodes_accept_member_frames_from_clients(patch: Patch) -> None:
 @standby_mutation
 def rule_39_failed_swap_retried(patch: Patch) -> None:
     """A leader retries a failed compare-and-swap with the new version, even if another manager now leads."""
-    patch.edit(Election, "_observe", "not (self.leads and is_same)", "not self.leads")
+    patch.set(Election, "_still_leads", lambda self, is_same_head: self.leads)
 
 
 @standby_mutation
 def rule_39_leadership_claimed_with_stale_state(patch: Patch) -> None:
     """A standby claims leadership with an outdated copy of the state."""
-    patch.edit(Election, "_as_standby", "if self._is_whole else", "if self._is_whole or self.pages else")
+    patch.set(Election, "_has_current_pages", lambda self: self._is_whole or bool(self.pages))
 
 
 @standby_mutation
 def rule_39_messages_sent_before_durable(patch: Patch) -> None:
     """The leader sends messages before the state store has made their changes durable."""
-    patch.edit(Leadership, "_release", " and self._held[0][0] <= self.election.durable", "")
+    patch.set(Leadership, "_are_durable", lambda self, writes: True)
 
 
 @standby_mutation
 def rule_40_unanswered_swap_assumed_successful(patch: Patch) -> None:
     """A leader assumes that a compare-and-swap without a reply succeeded if the head still names it."""
-    patch.edit(Election, "_observe", "(self._boot, self._writing.head.serial)", "(self._boot, head.serial)")
+    patch.set(Election, "_shows_swap", lambda self, head, write: head.leader == self._boot)
 
 
 @mutation

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from zkv.core.manager import cluster_state
+from zkv.core.manager.admin import health_monitor
 from zkv.core.manager.admin.stall_reports import StallReports
 from zkv.core.node.stall_monitor import StallMonitor
 from zkv.core.stalls import Stall
@@ -33,4 +33,4 @@ def health_keeps_ended_stalls(patch: Patch) -> None:
 @mutation
 def health_waits_too_long_for_a_move(patch: Patch) -> None:
     """A shard that nobody serves after a move counts as healthy for as long as a silent node counts as up."""
-    patch.set(cluster_state, "move_timeout_ms", lambda settings: settings.dead_ms)
+    patch.set(health_monitor, "move_timeout_ms", lambda settings: settings.dead_ms)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from zkv.core.client.calls import Call
 from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.shards.disk_rejoin import DiskRejoin
+from zkv.core.manager.shards.losses import Losses
 from zkv.core.manager.state import map_adoption
 from zkv.core.manager.state.diverged_nodes import DivergedNodes
 from zkv.core.node import abandoned_timeline
@@ -108,7 +109,7 @@ def rule_33_reset_despite_diverged_node(patch: Patch) -> None:
 @disk_mutation
 def rule_33_reset_despite_offered_copy(patch: Patch) -> None:
     """The manager resets a shard although a running node offers a copy that waits for the other replicas."""
-    patch.set(ClusterState, "offers_for", lambda self, shard: [])
+    patch.set(Losses, "offers_for", lambda self, map, shard: [])
 
 
 @disk_mutation

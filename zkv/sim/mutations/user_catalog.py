@@ -13,13 +13,19 @@ from zkv.sim.mutations.patch import Patch
 @user_mutation
 def rule_57_merge_ignores_removals(patch: Patch) -> None:
     """A merge keeps a user that only one of the tables has removed."""
-    patch.edit(users, "_resolved", "[*users, *removed.values()]", "[*users]")
+
+    def resolved(listed: object, removals: object) -> object:
+        kept, _ = original(listed, ())
+        _, removed = original((), removals)
+        return kept, removed
+
+    original = patch.set(users, "_resolved", resolved)
 
 
 @user_mutation
 def rule_57_manager_trusts_its_own_table(patch: Patch) -> None:
     """A manager that has started does not wait for the tables of the nodes."""
-    patch.edit(TableSync, "decide", "all(self._digests.get(boot) == self.table.digest for boot in up)", "True")
+    patch.set(TableSync, "_is_announced_by_all", lambda self, boots: True)
 
 
 @user_mutation

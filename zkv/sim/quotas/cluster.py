@@ -95,11 +95,11 @@ class QuotaCluster(OperatedCluster):
             super().step_process(process)
             return
         before = process.core.state.policies
-        move = process.core.state.outliers.move
+        move = process.core.state.balancing.outliers.move
         was_decided = before.is_decided and process.core.map.version
         digest = before.table.digest
         super().step_process(process)
-        self.counters[SPREAD] += move is None and process.core.state.outliers.move is not None
+        self.counters[SPREAD] += move is None and process.core.state.balancing.outliers.move is not None
         after = process.core.state.policies
         self.counters[RECOVERED] += not was_decided and after.table.digest != digest
         is_newly_decided = after.is_decided and process.core.map.version and (after is not before or not was_decided)
