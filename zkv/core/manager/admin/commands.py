@@ -44,7 +44,7 @@ def execute(state: ClusterState, command: Admin, route: bytes = b"") -> AdminRep
         return _reply(lambda: record(state, route, command.arguments))
     if command.verb == REPORT_GATEWAY:
         shares = {"has_several_users": state.users.table.has_several}  # a gateway cannot read the users
-        return _reply(lambda: state.gateways.record(route, command.arguments, state.now_ms) | shares)
+        return _reply(lambda: state.admin.gateways.record(route, command.arguments, state.now_ms) | shares)
     verb = VERBS.get(command.verb)
     if verb is None:
         known = ", ".join(sorted(VERBS))
@@ -62,7 +62,7 @@ def _reply(run: Callable[[], dict[str, Any]]) -> AdminReply:
 def _drain(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Start moving all copies off a node, which then leaves the cluster."""
     _require_formed(state)
-    if state.placement.layout is not None:
+    if state.balancing.placement.layout is not None:
         raise CommandRefused("cannot drain a node while a placement file is in use: remove the node from that file")
     name = _string_argument(args, "name")
     if any(departure.member.name == name for departure in state.departures.missing()):
@@ -87,16 +87,20 @@ def _drain(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
             f"cannot drain {member.name}: only {len(left)} nodes would remain for {wanted} replicas; "
             "add a node first, or use force"
         )
-    if not force and (short := find_shortage(state.map, state.pressure.weighted(left), roster.load, state.settings)):
+    short = None
+    if not force:
+        short = find_shortage(state.map, state.balancing.pressure.weighted(left), roster.load, state.settings)
+    if short:
         raise CommandRefused(
             f"the data would not fit on the {len(left)} remaining nodes: {short.name} would need about "
             f"{short.needed_bytes} bytes, more than {DRAIN_MAX_USAGE:.0%} of its memory limit of "
             f"{short.limit_bytes}; add a node first, or use force"
         )
     roster.drain(member.boot, True, force)
-    state.scheduler.mark_changed(range(len(state.map.shards)))
+    state.balancing.scheduler.mark_changed(range(len(state.map.shards)))
     held = roster.load.get(member.boot, Load())
-    return {"name": member.name, "shards": count_copies(state.map)[1][member.boot], "bytes": held.bytes}
+    _, copies = count_copies(state.map)
+    return {"name": member.name, "shards": copies[member.boot], "bytes": held.bytes}
 
 
 def _join(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
@@ -114,7 +118,7 @@ def _forget(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     named = state.roster.find("name", name)
     if any(member.state == UP for member in named):
         raise CommandRefused(f"cannot forget {name}: it is up; zkv admin drain {name} removes a running node")
-    copies = count_copies(state.map)[1]
+    _, copies = count_copies(state.map)
     if any(copies[member.boot] for member in named):
         raise CommandRefused(f"cannot forget {name}: shards still need its data; zkv status says what to do")
     if not state.departures.forget(name):
@@ -124,7 +128,7 @@ def _forget(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
 
 def _plan(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Return the moves that a rebalance would make, or {"planning": True} while they are being computed."""
-    return state.preview.advance(lambda: _plan_replies(state), state.roster.awake_ms)
+    return state.admin.preview.advance(lambda: _plan_replies(state), state.roster.awake_ms)
 
 
 def _rebalance(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
@@ -133,7 +137,7 @@ def _rebalance(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     if "planning" not in reply:
         state.roster.end_probations()
         state.stops.end_waits()
-        state.scheduler.reset_target()
+        state.balancing.scheduler.reset_target()
     return reply
 
 
@@ -141,7 +145,7 @@ def _plan_replies(state: ClusterState) -> Iterator[dict[str, Any]]:
     """Compute a new placement from the current copies, and yield the reply to each request for it."""
     _require_formed(state)
     map = state.map
-    layout = state.placement.layout
+    layout = state.balancing.placement.layout
     eligible = state.roster.eligible_members(on_probation=True)
     if layout is not None:
         names = {member.name: member.boot for member in eligible}
@@ -151,7 +155,7 @@ def _plan_replies(state: ClusterState) -> Iterator[dict[str, Any]]:
         return
     if not eligible:
         raise CommandRefused("no node is available to hold shards: start a node, or cancel a drain")
-    eligible = state.pressure.weighted(eligible)
+    eligible = state.balancing.pressure.weighted(eligible)
     current = [shard.replicas for shard in map.shards]
     view = state.view()
     replicas = state.settings.replicas
@@ -172,13 +176,14 @@ def _describe_moves(state: ClusterState, sets: list[tuple[int, ...]], bound: Imb
     """
     map = state.map
     load = state.roster.load
-    held = count_copies(map)[1]
+    _, held = count_copies(map)
     listed: list[dict[str, Any]] = []
     copies = primaries = all_keys = all_bytes = 0
     for number, (shard, target) in enumerate(zip(map.shards, sets, strict=True)):
         if not target:
             continue
-        primaries += target[0] != shard.primary
+        if target[0] != shard.primary:
+            primaries += 1
         joining = [boot for boot in target if boot not in shard.replicas]
         leaving = [boot for boot in shard.replicas if boot not in target]
         if not (joining or leaving):
@@ -186,9 +191,9 @@ def _describe_moves(state: ClusterState, sets: list[tuple[int, ...]], bound: Imb
         source = load.get(shard.primary, Load())
         keys = round(source.keys / held[shard.primary]) * len(joining)
         size = round(source.bytes / held[shard.primary]) * len(joining)
-        copies = copies + len(joining)
-        all_keys = all_keys + keys
-        all_bytes = all_bytes + size
+        copies += len(joining)
+        all_keys += keys
+        all_bytes += size
         if len(listed) < MOVES_SHOWN:
             names = {"from": list(_names_of(state, leaving)), "to": list(_names_of(state, joining))}
             listed.append({"shard": number, **names, "keys": keys, "bytes": size})
@@ -207,10 +212,10 @@ def _advise(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Recommend adding or removing a node."""
     _require_formed(state)
     eligible = state.roster.eligible_members(on_probation=True)
-    copies = count_copies(state.map)[1]
+    _, copies = count_copies(state.map)
     full = explain_full_nodes(state.map, state.roster.members, state.roster.load, state.memory)
     reply = advise(eligible, state.roster.load, copies, state.settings.replicas, full)
-    if state.placement.layout is not None and reply["advice"] != "none":
+    if state.balancing.placement.layout is not None and reply["advice"] != "none":
         suggestion = "adding a node to" if reply["advice"] == "add" else f"removing {reply['node']} from"
         reason = f"a placement file is in use; consider {suggestion} it: {reply['reason']}"
         return {**reply, "advice": "none", "node": None, "reason": reason}
@@ -228,7 +233,10 @@ def _declare_dead(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any
         member = roster.members.get(boot)
         if member is None:
             raise CommandRefused(f"no member has boot id {boot:016x}; `zkv status --json` lists the boot ids")
-        if member.state != DEAD and (not roster.is_silent(boot) or state.diverged.is_heard(boot, roster.awake_ms)):
+        if member.state == DEAD:
+            continue
+        # The roster takes a node with a diverged map for silent, although it is running.
+        if not roster.is_silent(boot) or state.diverged.is_heard(boot, roster.awake_ms):
             raise CommandRefused(
                 f"{label(member)} is still responding: stop its process first (zkv launch kill {member.name}) and "
                 "repeat this command, or move its data away with zkv admin drain"
@@ -281,7 +289,7 @@ def _raise_epochs(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any
 
 def _report_blocked(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Record that a node is waiting for its disk. A thread of the node sends this, since its event loop cannot."""
-    state.stalls.record_blocked(wire.number(args.get("boot")), wire.number(args.get("duration_ms"), MAX_COUNT))
+    state.monitor.stalls.record_blocked(wire.number(args.get("boot")), wire.number(args.get("duration_ms"), MAX_COUNT))
     return {}
 
 
