@@ -9,12 +9,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from math import ceil
-from typing import Any
+from typing import Any, Final
 
 from msgpack import ExtType
 
 from zkv.core.client.calls import Call
 from zkv.core.columns import picker, types_in
+
+_NUMBER_BYTES: Final = 9
+"""The size of the longest number in MessagePack."""
 
 
 class OpQueue:
@@ -63,8 +66,10 @@ class OpQueue:
         first = OpQueue()
         if not self.calls:
             return first
-        sized = self.values if self.values and not are_small(self.values, max_bytes // max_ops) else None
-        taken = len(next(split_batches(range(len(self)), sized, max_ops, max_bytes)))
+        has_large_values = bool(self.values) and not are_small(self.values, max_bytes // max_ops)
+        sized = self.values if has_large_values else None
+        batches = split_batches(range(len(self)), sized, max_ops, max_bytes)
+        taken = len(next(batches))
         for name in self.__slots__:
             column = getattr(self, name)
             setattr(first, name, column[:taken])
@@ -112,11 +117,13 @@ def split_batches(
 def are_small(values: Sequence[Any], limit: int) -> bool:
     """Return whether all values are numbers, or all are strings or bytes of at most `limit` in length."""
     kinds = types_in(values)
-    return kinds <= {int, float, bool} or (kinds <= {bytes, str} and max(map(len, values)) <= limit)
+    if kinds <= {int, float, bool}:
+        return True
+    return kinds <= {bytes, str} and max(map(len, values)) <= limit
 
 
 def _size(value: Any) -> int:
     """Return the approximate size of a value on the wire."""
     if isinstance(value, bytes | str):
         return len(value)
-    return len(value.data) if isinstance(value, ExtType) else 9
+    return len(value.data) if isinstance(value, ExtType) else _NUMBER_BYTES

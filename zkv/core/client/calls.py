@@ -159,20 +159,23 @@ class Call:
         if not self.failures:
             return None
         unknown = any(failure.unknown for failure in self.failures.values())
-        if len(self.failures) < self.count:
-            unknown |= any(batch.number for batch in self.batches)
+        if len(self.failures) < self.count and any(batch.number for batch in self.batches):
+            unknown = True  # the operations that have not failed may include writes
         return self.failures[min(self.failures)]._replace(unknown=unknown)
 
     def fits(self, shard_map: ShardMap) -> bool:
         """Return False if the call was made from the map of another cluster (SAFETY 2)."""
-        return self.cluster in (0, shard_map.cluster) and max(self.shards or (0,)) < len(shard_map.shards)
+        if self.cluster not in (0, shard_map.cluster):
+            return False
+        highest_shard = max(self.shards) if self.shards else 0
+        return highest_shard < len(shard_map.shards)
 
     @property
     def can_resubmit(self) -> bool:
         """Whether the cluster is gone and nothing can have been executed, so another cluster may get the call."""
-        return len(self.failures) >= self.count and all(
-            failure.kind == GONE and not failure.unknown for failure in self.failures.values()
-        )
+        if len(self.failures) < self.count:
+            return False
+        return all(failure.kind == GONE and not failure.unknown for failure in self.failures.values())
 
     def columns(self) -> tuple[Sequence[int], Sequence[Any], Sequence[int], Sequence[int]]:
         """Return the versions, values, statuses and replying nodes, in the order of the operations.
@@ -337,7 +340,8 @@ class Batch:
             return self.open_indices()
         if call.count == 1 and not self.done:  # thousands of single operations may be cancelled at once
             index = self.calls.index(call)
-            return (index,) if self.remaining is None or index in self.remaining else ()
+            is_open = self.remaining is None or index in self.remaining
+            return (index,) if is_open else ()
         return [index for index in self.open_indices() if self.owner(index) is call]
 
     def deadline_ms(self) -> float:
@@ -407,7 +411,7 @@ class Batch:
                 value = None if values is None else values[position]
                 self._complete(index, OpResult(status, versions[position], value, sender), finished)
                 continue
-            if status not in wire.DEFINITE:
+            if status not in wire.DEFINITE:  # a definite refusal does not end the doubt about an earlier attempt
                 self.in_doubt.add(index)
             if latest:
                 to_retry.append(index)
@@ -457,7 +461,9 @@ def is_prompt_watch(batch: Batch) -> bool:
 
     It must count against the window. A thousand at once would time out, and wait for the retry budget.
     """
-    return batch.op == operations.WATCH and (batch.ack == wire.WATCH_NO_WAIT or wire.NOW in (batch.operands or ()))
+    if batch.op != operations.WATCH:
+        return False
+    return batch.ack == wire.WATCH_NO_WAIT or wire.NOW in (batch.operands or ())
 
 
 class BatchAttempt:
@@ -490,7 +496,8 @@ class BatchAttempt:
         """Number of this attempt among those of its batch, starting at 1."""
         self.kind = kind
         """Set if the operations come from small calls."""
-        self.is_urgent = (op in BESIDE_WINDOW and not is_prompt_watch(batch)) or batch.busy_cause == wire.KEY_LOCKED
+        is_beside_window = op in BESIDE_WINDOW and not is_prompt_watch(batch)
+        self.is_urgent = is_beside_window or batch.busy_cause == wire.KEY_LOCKED
         """Whether it is sent at once and does not count against the window (SAFETY 58).
 
         This holds for the requests that may wait at their node for long, and for those that end such waits.

@@ -136,19 +136,16 @@ class ClientCore:
         primaries = self.router.primaries
         op = call.op
         gate = self.state.gate
-        plain = type(op) is int and op not in operations.REPLICA_READS and op not in gate.closed_ops
-        if (
-            plain
-            and call.count == 1
-            and primaries
-            and call.shards is None
-            and not call.cluster
-            and not (gate.holds_keys and gate.missing_for_keys(call.keys))
-        ):
-            # The common case: queue the operation for the next request to its node, without further routing.
-            self.router.queue_small_op(call, 0, shard_of(call.keys[0], len(primaries)))
-        else:
-            self._open.unrouted.append(call)
+        is_on_one_key = call.count == 1 and call.shards is None
+        is_for_primary = type(op) is int and op not in operations.REPLICA_READS
+        needs_map = not primaries or call.cluster != 0  # it must wait for a map, or be checked against it (SAFETY 2)
+        if is_on_one_key and is_for_primary and not needs_map:
+            may_lack_feature = op in gate.closed_ops or (gate.holds_keys and gate.missing_for_keys(call.keys))
+            if not may_lack_feature:
+                # The common case: queue the operation for the next request to its node, without further routing.
+                self.router.queue_small_op(call, 0, shard_of(call.keys[0], len(primaries)))
+                return call
+        self._open.unrouted.append(call)
         return call
 
     def _admit(self, call: Call) -> None:
@@ -254,7 +251,8 @@ class ClientCore:
                 for call in self._open.unrouted:
                     self.fit_early_call(call, state.value_limit_bytes)
                 self.fit_early_call = None
-            if len(self.calls) == 1 and not (should_tick or has_waits) and self._send_fast_batches():
+            has_other_work = len(self.calls) != 1 or should_tick or has_waits
+            if not has_other_work and self._send_fast_batches():
                 out = state.out
                 state.out = []
                 return out
@@ -281,7 +279,9 @@ class ClientCore:
         """Send the only call with `fast_batches` if the step has nothing else to do. Return whether it was sent."""
         state = self.state
         unrouted = self._open.unrouted
-        if state.finished or state.out or self.releases.due or self.gatherer.running or self._fragments.is_sending:
+        if state.finished or state.out:  # the step has already finished calls or produced frames
+            return False
+        if self.releases.due or self.gatherer.running or self._fragments.is_sending:  # the rest of the step has work
             return False
         if not self.fast_batches.send(unrouted[0]):
             return False
@@ -307,8 +307,8 @@ class ClientCore:
         unanswered = self.unanswered
         now_ms = self.state.now_ms
         due_ms = [self._fragments.next_wake_ms()]
-        if self.waits.needs_manager or (self.calls and (not self.map.version or self._open.unrouted)):
-            liveness.ping_manager()  # calls are waiting for the map or for a feature
+        if self._needs_manager():
+            liveness.ping_manager()
             due_ms.append(liveness.next_manager_ping_ms())
         if self.calls and unanswered.unavailable:
             self.state.tick_due = True
@@ -324,6 +324,14 @@ class ClientCore:
             due_ms.append(self.pending_peers.next_wake_ms())
         return min(self.sender.next_ms(has_calls=bool(self.calls)), *due_ms)
 
+    def _needs_manager(self) -> bool:
+        """Return whether calls are waiting for the map or for a feature."""
+        if self.waits.needs_manager:
+            return True
+        if not self.calls:
+            return False
+        return not self.map.version or bool(self._open.unrouted)
+
     def _fail_if_cluster_gone(self) -> None:
         """Fail all calls immediately if no peer is left that could serve them."""
         reason = self.pending_peers.absent.get(MANAGER)
@@ -331,14 +339,20 @@ class ClientCore:
             self.fail_all(DENIED if isinstance(reason, Denial) else ABSENT, reason)
         elif self.pending_peers.denial is not None:
             self.fail_all(DENIED, self.pending_peers.denial)
-        elif (reason := self.liveness.cluster_gone_reason()) is not None:
-            self.gone = True
-            denials = [since_ms for since_ms in self.pending_peers.absent.values() if isinstance(since_ms, Denial)]
-            if denials:
-                self.fail_all(DENIED, denials[0])
-            else:
-                self.fail_all(GONE, f"no process of the cluster is reachable (manager: {reason})")
+        else:
+            reason = self.liveness.cluster_gone_reason()
+            if reason is not None:
+                self._on_cluster_gone(reason)
         self.pending_peers.queue_due_probes(self.state.now_ms)
+
+    def _on_cluster_gone(self, manager_reason: str) -> None:
+        """Fail all calls. A peer that has denied this client is reported in preference to the manager's absence."""
+        self.gone = True
+        denials = [reason for reason in self.pending_peers.absent.values() if isinstance(reason, Denial)]
+        if denials:
+            self.fail_all(DENIED, denials[0])
+        else:
+            self.fail_all(GONE, f"no process of the cluster is reachable (manager: {manager_reason})")
 
     def disconnected(self, peer: int) -> None:
         """Abandon the attempts in flight to `peer`. The runtime calls this when the connection breaks."""

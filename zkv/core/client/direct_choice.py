@@ -23,7 +23,9 @@ def suits_direct(attempt: BatchAttempt) -> bool:
         return False
     if isinstance(op, int):
         return op in DIRECT_OPS or starts_watch(op, attempt.batch.wire_values)
-    return DIRECT_OPS.issuperset(op) and not (operations.GET in op and _overwrites_read(attempt))
+    if not DIRECT_OPS.issuperset(op):
+        return False
+    return operations.GET not in op or not _overwrites_read(attempt)
 
 
 def starts_watch(op: int | bytes, values: Sequence[object] | None) -> bool:
@@ -46,8 +48,11 @@ def _overwrites_read(attempt: BatchAttempt) -> bool:
 
 def may_send_direct(link: Link, attempt: BatchAttempt, now_ms: float) -> bool:
     """Return whether the state of a link lets a suitable attempt take the direct connection now."""
-    return (
-        now_ms >= (link.direct_after_ms if len(attempt.indices) == 1 else link.direct_batches_after_ms)
-        and len(link.in_flight) < DIRECT_REQUESTS
-        and (bool(link.unconfirmed) or link.is_dealer_confirmed())
-    )
+    avoided_until_ms = link.direct_after_ms if len(attempt.indices) == 1 else link.direct_batches_after_ms
+    if now_ms < avoided_until_ms:  # a recent reply was too long for the direct connection
+        return False
+    if len(link.in_flight) >= DIRECT_REQUESTS:
+        return False
+    if link.unconfirmed:  # the latest requests were direct too, so this one follows them
+        return True
+    return link.is_dealer_confirmed()  # otherwise it could overtake a request on the DEALER (SAFETY 24)

@@ -21,7 +21,9 @@ def in_doubt(batch: Batch, in_flight: Mapping[Batch, Collection[int]]) -> Collec
     maybe = in_flight.get(batch, batch.in_doubt)
     if maybe is not batch.in_doubt and len(maybe) < len(batch.keys):  # copy rarely: thousands of calls share a batch
         maybe = batch.in_doubt.union(maybe)
-    return maybe if isinstance(batch.op, int) else {index for index in maybe if batch.op[index] in operations.WRITES}
+    if isinstance(batch.op, int):
+        return maybe  # all operations are writes
+    return {index for index in maybe if batch.op[index] in operations.WRITES}
 
 
 def busy_cause(statuses: bytes, values: Sequence[object] | None) -> str:
@@ -92,7 +94,8 @@ def located(kind: str, text: str, shard: int, batch: Batch | None, shard_map: Sh
     """Return a failure that includes the primary's endpoint and the number of attempts."""
     member = shard_map.members.get(shard_map.shards[shard].primary)
     endpoint = "" if member is None else member.endpoint
-    return Failure(kind, text, unknown, shard, endpoint, 0 if batch is None else batch.attempts)
+    tries = 0 if batch is None else batch.attempts
+    return Failure(kind, text, unknown, shard, endpoint, tries)
 
 
 def unavailable_shards(shard_map: ShardMap) -> dict[int, str]:

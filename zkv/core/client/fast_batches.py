@@ -61,23 +61,36 @@ class FastBatches:
         state = self.state
         op = call.op
         primaries = self.router.primaries
-        if (
-            not 1 < call.count <= FAST_BATCH_OPS
-            or not ((op in _OPS or call.shards is not None) if isinstance(op, int) else _OPS.issuperset(op))
-            or (isinstance(op, bytes) and operations.GET in op and len(set(call.keys)) < call.count)
-            or (call.shards is not None and not starts_watch(op, call.values))
-            or ((call.cluster or call.shards) and not call.fits(state.map))
-            or not primaries
-            or ((state.gate.closed_ops or state.gate.holds_keys) and state.gate.missing(call))
-            or (call.values is not None and any(map(is_long, call.values)))
-        ):
+        if not 1 < call.count <= FAST_BATCH_OPS:
             return False
+        if isinstance(op, int):
+            if call.shards is None and op not in _OPS:  # the reply may be long or slow
+                return False
+        elif not _OPS.issuperset(op):  # the same for one of several kinds of operations
+            return False
+        elif operations.GET in op and len(set(call.keys)) < call.count:
+            return False  # a read cannot be repeated after a write to its key, as a long reply would require
+        if call.shards is not None and not starts_watch(op, call.values):  # such as a scan, with its long reply
+            return False
+        if (call.cluster or call.shards) and not call.fits(state.map):  # it was made for another cluster (SAFETY 2)
+            return False
+        if not primaries:  # there is no shard map yet
+            return False
+        if (state.gate.closed_ops or state.gate.holds_keys) and state.gate.missing(call):  # it must wait for a feature
+            return False
+        if call.values is not None and any(map(is_long, call.values)):
+            return False
+
         shards: list[int] = []
         groups: dict[int, list[int]] = {}
         for position, key in enumerate(call.keys):
-            shards.append(shard := shard_of(key, len(primaries)) if call.shards is None else call.shards[position])
+            shard = shard_of(key, len(primaries)) if call.shards is None else call.shards[position]
+            shards.append(shard)
             groups.setdefault(primaries[shard], []).append(position)
-        parts, out, watermark = {}, [], self.router.next_number  # no other call is open
+
+        parts = {}
+        out = []
+        watermark = self.router.next_number  # no other call is open
         for boot, positions in groups.items():
             part = self._part(call, boot, positions, shards, watermark)
             if part is None:
@@ -85,7 +98,10 @@ class FastBatches:
             parts[boot] = part
             out.append((state.direct[boot], part.frame))
         state.out += out
-        self.call, self._parts, self._replies, self._sent_ms = call, parts, {}, state.now_ms
+        self.call = call
+        self._parts = parts
+        self._replies = {}
+        self._sent_ms = state.now_ms
         self.repeat_ms = min(state.now_ms + DIRECT_REPEAT_MS, (state.now_ms + call.deadline_ms) / 2)
         return True
 
@@ -93,33 +109,32 @@ class FastBatches:
         """Return the request to one node, or None if it may not take the direct connection now (SAFETY 24)."""
         state = self.state
         link = state.links.get(boot)
-        if (
-            boot not in state.direct
-            or link is None
-            or link.offset_ms is None
-            or link.pinged_ms is not None
-            or state.now_ms - link.clock_ms > CLOCK_MS
-            or state.now_ms < link.direct_batches_after_ms
-            or not link.is_answered
-            or link.in_flight
-            or link.waiting
-        ):
+        if boot not in state.direct:
             return None
+        if link is None or link.offset_ms is None:  # the deadline cannot be stated by the node's clock (SAFETY 26)
+            return None
+        if link.pinged_ms is not None:  # the node gets only HELLOs until it replies
+            return None
+        if state.now_ms - link.clock_ms > CLOCK_MS:  # only the general path refreshes the estimate of the node's clock
+            return None
+        if state.now_ms < link.direct_batches_after_ms:  # a recent reply was too long for the direct connection
+            return None
+        if not link.is_answered or link.in_flight or link.waiting:  # the request could overtake an earlier one
+            return None
+
         pick = picker(positions)
         op = call.op
         shard_map = state.map
         if isinstance(op, int):
             writes = op in operations.WRITES
         else:
-            writes = not operations.WRITES.isdisjoint(op := bytes(pick(op)))
+            op = bytes(pick(op))
+            writes = not operations.WRITES.isdisjoint(op)
         request = self.sender.new_number()
         batch = self.router.new_number() if writes else 0
-        values = call.values
-        operands = call.operands
-        ttls = call.ttls
-        values = values and pick(values)
-        operands = operands and pick(operands)
-        ttls = ttls and pick(ttls)
+        values = pick(call.values) if call.values else None
+        operands = pick(call.operands) if call.operands else None
+        ttls = pick(call.ttls) if call.ttls else None
         own_shards = pick(shards)
         keys = pick(call.keys)
         header = HEADER.pack(MAGIC, PROTOCOL, wire.REQUEST, shard_map.cluster, state.client, boot, shard_map.version)
@@ -128,7 +143,7 @@ class FastBatches:
                 request,
                 1,
                 batch,
-                batch and watermark,
+                watermark if writes else 0,
                 int(call.deadline_ms + link.offset_ms),
                 op,
                 None,
@@ -136,13 +151,14 @@ class FastBatches:
                 keys,
                 values,
                 call.ack,
-                operands and wire.pack_u64(operands),
-                ttls and wire.pack_u64(ttls),
+                wire.pack_u64(operands) if operands else None,
+                wire.pack_u64(ttls) if ttls else None,
             )
         )
         if len(frame) > DIRECT_BYTES:
             return None
-        return new_tuple(_Part, (request, batch, op, positions, (own_shards, keys, values, operands, ttls), frame))
+        columns = own_shards, keys, values, operands, ttls
+        return new_tuple(_Part, (request, batch, op, positions, columns, frame))
 
     def receive(self, frames: Sequence[tuple[Address, bytes]]) -> bool:
         """Handle the frames of a step, and finish the call if it is complete. Return False if one is not an OK."""
@@ -161,23 +177,27 @@ class FastBatches:
         return True
 
     def _accept(self, call: Call, source: Any, frame: bytes) -> bool:
+        """Store the results in a frame if it is a reply in which all operations succeeded. Return whether it is."""
         part = self._parts.get(source)
+        if part is None:
+            return False
         shard_map = self.state.map
-        if part is None or not frame.startswith(
-            HEADER.pack(MAGIC, PROTOCOL, wire.REPLY, shard_map.cluster, source, 0, shard_map.version)
-        ):
+        expected_header = HEADER.pack(MAGIC, PROTOCOL, wire.REPLY, shard_map.cluster, source, 0, shard_map.version)
+        if not frame.startswith(expected_header):
             return False
         try:
             request, _, _, statuses, versions, values = wire.decode_body(frame)
             versions = wire.unpack_u64(versions)
         except wire.UNPARSABLE:
             return False
-        if (
-            request != part.request
-            or statuses is not None
-            or len(versions) != len(part.positions)
-            or not (values is None or (type(values) is list and len(values) == len(versions)))
-        ):
+        if request != part.request:  # a late or duplicate reply to an earlier request
+            return False
+        if statuses is not None:  # some operation has not succeeded
+            return False
+        # The reply is malformed unless each of its columns has an item for each operation.
+        if len(versions) != len(part.positions):
+            return False
+        if values is not None and (type(values) is not list or len(values) != len(versions)):
             return False
         call.store_successes(part.positions, versions, values, source)
         self._replies[source] = frame

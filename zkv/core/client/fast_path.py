@@ -121,30 +121,33 @@ class FastPath:
         op = single.op
         value = single.value
         primaries = self.router.primaries
-        if (
-            self.calls
-            or state.tick_due
-            or now_ms >= state.due_ms
-            or not primaries
-            or op in operations.REPLICA_READS
-            or op in state.gate.closed_ops
-            or (state.gate.holds_keys and state.gate.missing_for_keys((single.key,)))
-            or (value is not None and is_long(value))
-        ):
+        if self.calls:  # the general path keeps the order between calls, and their watermark (SAFETY 24)
             return None
+        if state.tick_due or now_ms >= state.due_ms:  # only a step runs the periodic tasks
+            return None
+        if not primaries:  # there is no shard map yet
+            return None
+        if op in operations.REPLICA_READS:  # the router chooses the replica
+            return None
+        if op in state.gate.closed_ops:  # the cluster may lack a feature that the operation needs
+            return None
+        if state.gate.holds_keys and state.gate.missing_for_keys((single.key,)):  # or one that the key needs
+            return None
+        if value is not None and is_long(value):  # a large request needs a longer timeout, and perhaps fragments
+            return None
+
         shard = shard_of(single.key, len(primaries))
         boot = primaries[shard]
         link = state.links.get(boot)
-        if (
-            link is None
-            or link.offset_ms is None
-            or link.pinged_ms is not None
-            or now_ms - link.clock_ms > CLOCK_MS
-            or link.in_flight
-            or link.small_ops
-            or link.queue
-        ):
+        if link is None or link.offset_ms is None:  # the deadline cannot be stated by the node's clock (SAFETY 26)
             return None
+        if link.pinged_ms is not None:  # the node gets only HELLOs until it replies
+            return None
+        if now_ms - link.clock_ms > CLOCK_MS:  # only the general path refreshes the estimate of the node's clock
+            return None
+        if link.in_flight or link.small_ops or link.queue:  # the link still has attempts or operations of earlier calls
+            return None
+
         request = self.sender.new_number()
         batch = self.router.new_number() if op in operations.WRITES else 0
         shard_map = state.map
@@ -170,24 +173,29 @@ class FastPath:
                 ONE_U64.pack(single.ttl_ms) if single.ttl_ms else None,
             )
         )
+
         direct = state.direct.get(boot)
-        # A result such as the previous value may be too long for the direct connection, and for the session.
-        if (
-            not link.is_answered
-            or now_ms < link.direct_after_ms
-            or op in operations.LONG_RESULTS
-            or len(frame) > DIRECT_BYTES
-        ):
+        if not link.is_answered:  # a direct request could overtake the last one (SAFETY 24)
             direct = None
-        sent = request, boot, link, single, shard, batch, now_ms, deadline_ms, direct and frame
+        if now_ms < link.direct_after_ms:  # a recent reply was too long for the direct connection
+            direct = None
+        if op in operations.LONG_RESULTS:  # the result may be too long for that connection, and for the session
+            direct = None
+        if len(frame) > DIRECT_BYTES:
+            direct = None
+        direct_frame = None if direct is None else frame
+        sent = request, boot, link, single, shard, batch, now_ms, deadline_ms, direct_frame
         self.in_flight = new_tuple(SentOp, sent)
-        return direct or boot, frame
+        destination = boot if direct is None else direct
+        return destination, frame
 
     def receive(self, frame: bytes) -> OpResult | None:
         """Return the result if `frame` is its reply, with OK or UNMET. If not, return None and leave it to `step`."""
         sent = self.in_flight
         shard_map = self.state.map
-        if sent is None or (sent.batch and len(frame) >= LARGE_RESULTS_BYTES):  # `step` releases a large result
+        if sent is None:
+            return None
+        if sent.batch and len(frame) >= LARGE_RESULTS_BYTES:  # `step` releases the large result of a write
             return None
         try:
             magic, protocol, kind, cluster, sender, _, map_version = HEADER.unpack_from(frame)
@@ -195,18 +203,20 @@ class FastPath:
                 return None
             body = wire.unpack_short(frame[_HEADER_BYTES:]) if len(frame) <= DIRECT_BYTES else wire.decode_body(frame)
             request, _, _, statuses, versions, values = body
-            (version,), (value,) = ONE_U64.unpack(versions), values or (None,)
+            (version,) = ONE_U64.unpack(versions)
+            (value,) = values or (None,)
         except wire.UNPARSABLE:
             return None
-        if (
-            (statuses is not None and statuses != _UNMET)
-            or request != sent.request
-            or sender != sent.boot
-            or cluster != shard_map.cluster
-            or map_version > shard_map.version
-        ):
+        if statuses is not None and statuses != _UNMET:  # any other status may need a retry
             return None
-        if type(value) is list and (op := sent.single.op) in operations.CACHED_READS:
+        if request != sent.request:  # a late or duplicate reply to an earlier request
+            return None
+        if sender != sent.boot or cluster != shard_map.cluster:  # the reply of another process
+            return None
+        if map_version > shard_map.version:  # `step` requests the newer map
+            return None
+        if type(value) is list and sent.single.op in operations.CACHED_READS:  # the value comes with its leases
+            op = sent.single.op
             try:
                 keys = (sent.single.key,)
                 (value,) = self.state.cache.absorb(op, request, sent.sent_ms, sender, keys, (version,), (value,))
@@ -215,14 +225,17 @@ class FastPath:
         self.in_flight = None
         sent.link.is_answered = True
         self.completed += 1
-        return new_tuple(OpResult, (wire.OK if statuses is None else wire.UNMET, version, value, sender))
+        status = wire.OK if statuses is None else wire.UNMET
+        return new_tuple(OpResult, (status, version, value, sender))
 
     def send_call(self, call: Call, now_ms: float) -> tuple[int, bytes] | None:
         """Do what `send` does for a call. Return None unless it has a single operation on a key."""
         if call.count != 1 or type(call.op) is not int or call.shards is not None:
             return None
-        value, operand, ttl_ms = (column and column[0] for column in (call.values, call.operands, call.ttls))
-        single = new_tuple(_OpOfCall, (call.op, call.keys[0], value, operand, ttl_ms or 0, call.ack))
+        value = call.values[0] if call.values else None
+        operand = call.operands[0] if call.operands else None
+        ttl_ms = call.ttls[0] if call.ttls else 0
+        single = new_tuple(_OpOfCall, (call.op, call.keys[0], value, operand, ttl_ms, call.ack))
         request = self.send(single, now_ms, call.deadline_ms)
         if request is not None:
             self.calls[call] = None
@@ -241,9 +254,11 @@ class FastPath:
     def attach_call(self) -> Call | None:
         """Return the call of the operation in flight, creating it if necessary, or None if there is no operation."""
         sent = self.in_flight
-        if sent is not None and not self.calls:
+        if sent is None:
+            return None
+        if not self.calls:
             self.calls[single_call(sent.single, sent.sent_ms, sent.deadline_ms)] = None
-        return None if sent is None else next(iter(self.calls))
+        return next(iter(self.calls))
 
     def hand_over(self) -> None:
         """Register the call in flight with the general path."""
@@ -251,9 +266,12 @@ class FastPath:
         (call,) = self.calls
         self.in_flight = None
         assert sent is not None and isinstance(call.op, int)
-        columns = (0,), (sent.shard,), call.keys, call.values, call.operands, call.ttls
-        batch = Batch(call.op, call.ack, *columns, calls=(call,), number=sent.batch)
-        direct = None if sent.direct_frame is None else DirectRequest(sent.direct_frame, sent.sent_ms, sent.repeat_ms)
+        positions = (0,)
+        columns = (sent.shard,), call.keys, call.values, call.operands, call.ttls
+        batch = Batch(call.op, call.ack, positions, *columns, calls=(call,), number=sent.batch)
+        direct = None
+        if sent.direct_frame is not None:
+            direct = DirectRequest(sent.direct_frame, sent.sent_ms, sent.repeat_ms)
         self.sender.adopt(sent.link, sent.request, BatchAttempt(batch, call.op, range(1), 1), sent.sent_ms, direct)
 
 
@@ -261,16 +279,8 @@ def single_call(single: SingleOp, started_ms: float, deadline_ms: float) -> Call
     """Return the call for one operation."""
     values = None if single.value is None else (single.value,)
     operands = None if single.operand is None else (single.operand,)
-    return Call(
-        single.op,
-        (single.key,),
-        values,
-        started_ms,
-        deadline_ms,
-        single.ack,
-        operands,
-        (single.ttl_ms,) if single.ttl_ms else None,
-    )
+    ttls = (single.ttl_ms,) if single.ttl_ms else None
+    return Call(single.op, (single.key,), values, started_ms, deadline_ms, single.ack, operands, ttls)
 
 
 def is_long(value: object) -> bool:

@@ -56,7 +56,8 @@ class FeatureGate:
 
     def missing(self, call: Call) -> str | None:
         """Return a feature that the call needs and that is not known to be enabled, or None."""
-        for op in sorted(self.closed_ops.intersection((call.op,) if isinstance(call.op, int) else call.op)):
+        ops = (call.op,) if isinstance(call.op, int) else call.op
+        for op in sorted(self.closed_ops.intersection(ops)):
             if operations.FEATURE_OF[op] not in self.enabled:
                 return operations.FEATURE_OF[op]
             for packed, ttl_ms in zip(call.values or (), call.ttls or repeat(0), strict=False):
@@ -65,13 +66,17 @@ class FeatureGate:
                     return min(lacking)
         feature = self.missing_for_keys(call.keys) if self.holds_keys else None
         # A scan or watch names its shards, and may use a tuple prefix in any cluster: an older one has no such keys.
-        return None if feature == features.TRANSACTIONS and call.shards is not None else feature
+        if feature == features.TRANSACTIONS and call.shards is not None:
+            return None
+        return feature
 
     def missing_for_keys(self, keys: Sequence[Key]) -> str | None:
         """Return a feature that one of the keys needs and that is not known to be enabled, or None."""
         if features.ONE_SHARD not in self.enabled and any_tagged(keys):
             return features.ONE_SHARD
-        return features.TRANSACTIONS if features.TRANSACTIONS not in self.enabled and any_special(keys) else None
+        if features.TRANSACTIONS not in self.enabled and any_special(keys):
+            return features.TRANSACTIONS
+        return None
 
     def refusal(self, call: Call, feature: str) -> Failure | None:
         """Return the failure of a call that needs a missing feature, or None while the manager has to be asked."""

@@ -146,12 +146,13 @@ class Gatherer:
         Reads that any replica may serve are meant to avoid slow nodes, so they do not wait for each other.
         """
         gate = self.state.gate
-        if (
-            len(gathered.rows) < MIN_GATHERED_OPS
-            or not self.router.primaries
-            or gathered.op in operations.REPLICA_READS
-            or gathered.op in gate.closed_ops
-        ):
+        if len(gathered.rows) < MIN_GATHERED_OPS:
+            return False
+        if not self.router.primaries:  # there is no shard map yet
+            return False
+        if gathered.op in operations.REPLICA_READS:
+            return False
+        if gathered.op in gate.closed_ops:  # the cluster may lack a feature that the operation needs
             return False
         gathered.fill_columns()
         return not (gate.holds_keys and gate.missing_for_keys(gathered.keys))
@@ -183,9 +184,10 @@ class Gatherer:
 
     def settle(self) -> None:
         """Move the results that a step has brought to `answered`, or split a call that cannot deliver them."""
-        for gathered in [
+        with_news = [
             gathered for gathered in self.running if len(gathered.results) > gathered.delivered or gathered.failures
-        ]:
+        ]
+        for gathered in with_news:
             if gathered.failures or any(batch.attempts > 1 for batch in gathered.batches):
                 self.split(gathered)
                 continue

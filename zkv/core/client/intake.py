@@ -90,7 +90,9 @@ class Intake:
     def _on_refused(self, source: Address, header: wire.Header, frame: bytes) -> None:
         request, code, text = read(Refused, frame)
         links = self.state.links
-        link = links.get(header.sender) or (links.get(source) if isinstance(source, int) else None)
+        link = links.get(header.sender)
+        if link is None and isinstance(source, int):
+            link = links.get(source)
         if code == wire.WRONG_BOOT and isinstance(source, int):
             # Another process replied on that port. It did not execute this attempt, which was meant for its
             # predecessor.
@@ -102,15 +104,12 @@ class Intake:
             self.fail_all(UNSUPPORTED, text)
         elif code == wire.NO_STATE and source == MANAGER and not self.state.map.version:
             self.fail_all(ABSENT, text)
-        elif (
-            code in (wire.BAD_REQUEST, wire.FORBIDDEN)
-            and link is not None
-            and (attempt := link.attempt_for(request)) is not None
-        ):
-            link.remove_attempt(request)
-            self.unanswered.refuse(
-                attempt.batch, attempt.still_open(), text, DENIED if code == wire.FORBIDDEN else REFUSED
-            )
+        elif code in (wire.BAD_REQUEST, wire.FORBIDDEN) and link is not None:
+            attempt = link.attempt_for(request)
+            if attempt is not None:
+                link.remove_attempt(request)
+                kind = DENIED if code == wire.FORBIDDEN else REFUSED
+                self.unanswered.refuse(attempt.batch, attempt.still_open(), text, kind)
 
     def _on_hello_ack(self, source: Address, header: wire.Header, frame: bytes) -> None:
         sent_ms, node_ms, _ = read(HelloAck, frame)
@@ -122,9 +121,9 @@ class Intake:
             self.fail_all(ABSENT, "the endpoint belongs to a node, not to a manager")
             return
         link = self.state.links.get(header.sender)
-        if link is not None and link.pauses.accepts(
-            wire.real(sent_ms), node_ms, self.state.now_ms, self.liveness.lease_ms
-        ):
+        if link is None:
+            return
+        if link.pauses.accepts(wire.real(sent_ms), node_ms, self.state.now_ms, self.liveness.lease_ms):
             link.record_clock(sent_ms, node_ms, self.state.now_ms)
             link.round_trip.record(min(self.state.now_ms - sent_ms, CONTACT_MAX_MS))
 
@@ -162,9 +161,12 @@ class Intake:
     def install(self, new: ShardMap) -> bool:
         """Install `new` if it is newer than the current map, and return whether it was."""
         old = self.state.map
-        if new.version <= old.version or (old.cluster and new.cluster != old.cluster):
+        if new.version <= old.version:
             return False
-        if not new.shards or (old.shards and len(new.shards) != len(old.shards)):
+        if old.cluster and new.cluster != old.cluster:
+            return False
+        has_other_shards = bool(old.shards) and len(new.shards) != len(old.shards)
+        if not new.shards or has_other_shards:
             raise Malformed("the map has a different number of shards than the cluster")
         self.state.map = new
         self.unanswered.unavailable = failure_outcome.unavailable_shards(new)

@@ -143,9 +143,11 @@ class Link:
 
     def is_dealer_confirmed(self) -> bool:
         """Return whether no request is still on its way on the DEALER. A large one may arrive after later ones."""
-        return self.is_answered and not (
-            self.in_flight and any(attempt.large and not attempt.is_direct for attempt in self.in_flight.values())
-        )
+        if not self.is_answered:
+            return False
+        if not self.in_flight:
+            return True
+        return not any(attempt.large and not attempt.is_direct for attempt in self.in_flight.values())
 
     def mark_late(self, request: int) -> BatchAttempt:
         """Move an attempt from `in_flight` to `late`, and return it."""
@@ -161,7 +163,9 @@ class Link:
         large attempt therefore restarts whenever an earlier one gets its reply.
         """
         sent_ms, replied_ms = self.last_large
-        return (replied_ms if attempt.large and sent_ms <= attempt.sent_ms else attempt.sent_ms) + attempt.timeout_ms
+        if attempt.large and sent_ms <= attempt.sent_ms:
+            return replied_ms + attempt.timeout_ms
+        return attempt.sent_ms + attempt.timeout_ms
 
     def record_clock(self, sent_ms: float, node_ms: float, now_ms: float) -> None:
         """Update the estimate of the node's clock from one round trip.
@@ -172,8 +176,8 @@ class Link:
         offset_ms = node_ms + 1.0 - sent_ms
         if (
             self.offset_ms is None
-            or offset_ms < self._drifted_ms(self.offset_ms, sent_ms)
-            or node_ms - now_ms > self._drifted_ms(self.offset_ms, now_ms)
+            or offset_ms < self._drifted_ms(self.offset_ms, sent_ms)  # the new estimate is better
+            or node_ms - now_ms > self._drifted_ms(self.offset_ms, now_ms)  # the old one is disproved
         ):
             self.offset_ms = offset_ms
             self.clock_ms = sent_ms

@@ -54,16 +54,18 @@ class OpenCalls:
         self.router.selector.reset_loads()
         gate = self.state.gate
         for call in unrouted:
-            failure = None
             if call.op in gate.closed_ops and call.op in operations.CACHED_READS:
                 self._read_without_cache(call)
             elif call.op == operations.WATCH and gate.has(features.SHARED_WAITS) and not gate.has(features.WATCH_PINS):
                 self._ask_for_features()
-            if (gate.was_early and self._awaits_features(call)) or (
-                (gate.closed_ops or gate.holds_keys)
-                and (feature := gate.missing(call))
-                and (failure := gate.refusal(call, feature)) is None
-            ):
+            must_wait = gate.was_early and self._awaits_features(call)
+            failure = None
+            if not must_wait and (gate.closed_ops or gate.holds_keys):
+                feature = gate.missing(call)
+                if feature:
+                    failure = gate.refusal(call, feature)
+                    must_wait = failure is None  # the manager has to be asked first
+            if must_wait:
                 self.unrouted.append(call)
                 self.state.tick_due = True
                 continue
@@ -123,7 +125,8 @@ class OpenCalls:
 
     def _expiry_failure(self, call: Call, shard: int | None, batch: Batch | None, unknown: bool) -> Failure:
         if shard is None:
-            if self.state.map.version and (feature := self.state.gate.missing(call)):
+            feature = self.state.gate.missing(call) if self.state.map.version else None
+            if feature:
                 text = f"it did not confirm in time that the cluster has the feature {feature!r}"
                 return Failure(UNREACHABLE, text, unknown=False)
             welcomed = self.liveness.welcomed_ms is not None

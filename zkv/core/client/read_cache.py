@@ -78,7 +78,9 @@ class ReadCache:
     def find(self, key: Key, now_ms: float) -> OpResult | None:
         """Return the current result of a get, or None. The caller must have read `now_ms` during its own call."""
         entry = self.entries.get(key)
-        if entry is not None and not self._is_discarded and now_ms < entry.lease.until_ms and now_ms < entry.until_ms:
+        if entry is None or self._is_discarded:
+            return None
+        if now_ms < entry.lease.until_ms and now_ms < entry.until_ms:  # the node lease first (order 3)
             self.hits += 1
             return entry.result
         return None
@@ -104,8 +106,8 @@ class ReadCache:
             self._leases = {}
             self._first_request = request
             self._is_discarded = False
-        leases = self._leases
-        return [0 if (found := leases.get((boot, owner_of(key)))) is None else found.position for key in keys]
+        leases = [self._leases.get((boot, owner_of(key))) for key in keys]
+        return [0 if lease is None else lease.position for lease in leases]
 
     def absorb(
         self,
@@ -125,12 +127,16 @@ class ReadCache:
             if type(result) is not list:
                 continue
             key = keys[at]
-            (value, key_lease_ms, node_lease) = read_leased_result(result)
-            plain[at] = value is not None if key_lease_ms and op == operations.CACHED_EXISTS else value
+            value, key_lease_ms, node_lease = read_leased_result(result)
+            if key_lease_ms and op == operations.CACHED_EXISTS:  # a key lease comes with the value itself
+                plain[at] = value is not None
+            else:
+                plain[at] = value
             namespace = owner_of(key)
             if node_lease is not None and is_usable:
                 leases[namespace] = self._renew((boot, namespace), node_lease, sent_ms)
-            if key_lease_ms and (lease := leases.get(namespace)) is not None:
+            lease = leases.get(namespace)
+            if key_lease_ms and lease is not None:
                 stored = wire.new_tuple(OpResult, (wire.OK, versions[at], value, boot))
                 self._store(key, CachedEntry(stored, lease, sent_ms + key_lease_ms, _size_of(key, value)))
         return plain
@@ -194,4 +200,7 @@ class ReadCache:
 
 
 def _size_of(key: Key, value: Any) -> int:
-    return ENTRY_OVERHEAD + getsizeof(key) + getsizeof(value) + (getsizeof(value.data) if type(value) is ExtType else 0)
+    size = ENTRY_OVERHEAD + getsizeof(key) + getsizeof(value)
+    if type(value) is ExtType:
+        size += getsizeof(value.data)
+    return size

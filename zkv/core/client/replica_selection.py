@@ -51,7 +51,8 @@ class ReplicaSelector:
 
     def choose(self, shard: int, replicas: Sequence[int], links: Mapping[int, Link]) -> int:
         """Return the replica to read from. `replicas` lists those that are up, primary first, and is not empty."""
-        usable = [boot for boot in replicas if (link := links.get(boot)) is None or link.pinged_ms is None] or replicas
+        responsive = [boot for boot in replicas if boot not in links or links[boot].pinged_ms is None]
+        usable = responsive or replicas
         if len(usable) == 1:
             return usable[0]
         if self.sticky is not None:
@@ -83,7 +84,8 @@ class ReplicaSelector:
         if link is not None and link.passed_over >= PROBE_EVERY:
             link.passed_over = 0
             latency_ms = UNKNOWN_MS
-        score = self._scores[boot] = (load + 1) * latency_ms if latency_ms else load / 1000
+        score = (load + 1) * latency_ms if latency_ms else load / 1000
+        self._scores[boot] = score
         return score
 
     # --- hedging ---------------------------------------------------------------------------------------------------
@@ -96,8 +98,10 @@ class ReplicaSelector:
         """Update the median with the latency of a read."""
         if self.median_ms is None:
             self.median_ms = latency_ms
+        elif latency_ms > self.median_ms:
+            self.median_ms *= 1 + MEDIAN_STEP
         else:
-            self.median_ms *= 1 + MEDIAN_STEP if latency_ms > self.median_ms else 1 - MEDIAN_STEP
+            self.median_ms *= 1 - MEDIAN_STEP
 
     @property
     def hedge_delay_ms(self) -> float:

@@ -42,8 +42,10 @@ class ReplyHandler:
         request, _, node_ms, statuses, versions, values = read(Reply, frame)
         state = self.state
         link = state.links.get(header.sender)
-        attempt = link.attempt_for(request) if link else None
-        if link is None or attempt is None:
+        if link is None:
+            return
+        attempt = link.attempt_for(request)
+        if attempt is None:
             return
         if len(versions) != len(attempt.indices):
             raise Malformed("the reply and its request differ in length")  # the attempt stays in flight and in doubt
@@ -103,14 +105,14 @@ class ReplyHandler:
             # The estimate of the node's clock was correct, so the call's timeout is too long.
             self.unanswered.refuse(batch, to_retry, "the timeout exceeds the cluster's limit (timeout_limit_ms)")
         to_retry = [index for index in to_retry if batch.remaining is None or index in batch.remaining]
-        if to_retry:
-            self.state.record_setback(sender, attempt, statuses)
-        if to_retry and attempt.op in operations.REPLICA_READS:
+        if not to_retry:
+            return
+        self.state.record_setback(sender, attempt, statuses)
+        if attempt.op in operations.REPLICA_READS:
             self.router.retry(batch, to_retry)  # go to the primary at once; for replica reads this is not a retry
-        elif to_retry and wire.BUSY in statuses:
+        elif wire.BUSY in statuses:
             made_progress = wire.OK in statuses or batch.busy_cause == wire.KEY_LOCKED
-            self.sender.schedule_retry(
-                batch, to_retry, versions[statuses.index(wire.BUSY)], made_progress=made_progress
-            )
-        elif to_retry:
+            hint_ms = versions[statuses.index(wire.BUSY)]  # in place of a version, the node requests a delay
+            self.sender.schedule_retry(batch, to_retry, hint_ms, made_progress=made_progress)
+        else:
             self.sender.schedule_retry(batch, to_retry)

@@ -126,16 +126,18 @@ class Router:
         else:
             by_target = {(self.primaries[shards[group[0]]], op): group for group in self._group_by_primary(shards)}
         # If a key occurs twice, send the batches for a node one after another, to keep its operations in order.
-        ordered = isinstance(op, bytes) and len(set(keys)) < len(keys)
+        ordered = isinstance(op, bytes) and self._has_repeated_key(keys)
         max_bytes = SERIES_BATCH_BYTES if op in operations.ALL_SERIES else BATCH_BYTES
-        sized = None if values is None or are_small(values, max_bytes // BATCH_OPS) else values
+        has_large_values = values is not None and not are_small(values, max_bytes // BATCH_OPS)
+        sized = values if has_large_values else None
         for (target, target_op), positions in by_target.items():
             last: Batch | None = None
             for chosen in split_batches(positions, sized, even_length(len(positions), BATCH_OPS), max_bytes):
                 whole = len(chosen) == len(keys)
                 pick = (lambda column: column) if whole else picker(chosen)
+                batch_op = target_op if isinstance(target_op, int) else bytes(pick(target_op))
                 batch = Batch(
-                    target_op if isinstance(target_op, int) else bytes(pick(target_op)),
+                    batch_op,
                     call.ack,
                     chosen,
                     pick(shards),
@@ -153,6 +155,11 @@ class Router:
                 else:
                     last.next = batch
                 last = batch
+
+    @staticmethod
+    def _has_repeated_key(keys: Sequence[object]) -> bool:
+        """Return whether several operations of a call are on one key, and so must keep their order (SAFETY 24)."""
+        return len(set(keys)) < len(keys)
 
     def _group_by_primary(self, shards: Sequence[int]) -> list[list[int]]:
         """Return, for each primary in the order of its first shard, the positions of its shards in `shards`."""
@@ -199,10 +206,13 @@ class Router:
     def register(self, batch: Batch) -> None:
         """Number a batch if it contains writes, and add it to its calls."""
         op = batch.op
-        if op in operations.WRITES if isinstance(op, int) else not operations.WRITES.isdisjoint(op):
-            batch.number = batch.number or self.new_number()
+        has_writes = op in operations.WRITES if isinstance(op, int) else not operations.WRITES.isdisjoint(op)
+        if has_writes:
+            if not batch.number:  # a fast path has numbered its batch already
+                batch.number = self.new_number()
             self.open_writes[batch.number] = batch
-        for call in (batch.call,) if batch.call is not None else dict.fromkeys(batch.calls):
+        owners = dict.fromkeys(batch.calls) if batch.call is None else (batch.call,)
+        for call in owners:
             call.batches.append(batch)
 
     def new_number(self) -> int:
@@ -257,8 +267,9 @@ class Router:
         batch.attempts += 1
         if batch.attempts > 1:
             batch.latest_attempt.update(dict.fromkeys(indices, batch.attempts))
-        whole = len(indices) == len(batch.keys)
-        return BatchAttempt(batch, op, range(len(indices)) if whole else indices, batch.attempts, kind)
+        if len(indices) == len(batch.keys):
+            indices = range(len(indices))  # a range stands for the whole batch
+        return BatchAttempt(batch, op, indices, batch.attempts, kind)
 
     def reroute_small_ops(self, link: Link) -> None:
         """Route the queued small operations of `link` again, under the current map."""
@@ -303,7 +314,8 @@ class Router:
                 if link is None or not link.broken:  # on a broken link the read would only wait
                     by_target[boot, self._read_op_for(boot, shard, batch.op)].append(index)
         for (boot, op), chosen in by_target.items():
-            self._queue(batch, boot, op, chosen).hedged = True
+            attempt = self._queue(batch, boot, op, chosen)
+            attempt.hedged = True
 
     def reroute_replica_reads(self, boot: int, link: Link) -> None:
         """Move queued reads from a silent replica to others."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 import random
 from collections.abc import Container, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from zkv.core import operations
 from zkv.core.client.calls import Batch, BatchAttempt, BatchKind, Call
@@ -60,6 +60,16 @@ MIB_MS: Final = 100.0
 """Additional timeout for each MiB of a request."""
 
 
+class _Retry(NamedTuple):
+    """A scheduled retry of some operations of a batch."""
+
+    due_ms: float
+    batch: Batch
+    indices: Sequence[int]
+    is_free: bool
+    """Whether it is exempt from the retry budget."""
+
+
 def held_ms(op: int | bytes) -> float:
     """Return for how long a node may hold a request beyond the usual timeout of an attempt."""
     return waits.HOLD_MS if op in (operations.AWAIT, operations.POLL) else 0.0
@@ -85,8 +95,7 @@ class Sender:
         self._rng = rng
         self._hedging = hedging
         self._requests = 0
-        self._retries: list[tuple[float, Batch, Sequence[int], bool]] = []
-        """Scheduled retries: (due time, batch, indices, whether the retry is exempt from the budget)."""
+        self._retries: list[_Retry] = []
         self._budget = RetryBudget()
         self._rotation: dict[int, None] = {}
         """The nodes with queued attempts that their windows allow, in the order in which they are served."""
@@ -113,21 +122,25 @@ class Sender:
             boot = next(iter(self._rotation))
             del self._rotation[boot]
             link = self.state.links.get(boot)
-            if link is None or link.broken or state_of(self.state.map, boot) == DEAD or not self._may_send_queued(link):
-                continue  # the link has changed since an earlier step put it in the rotation
+            # The link may have changed since an earlier step put it in the rotation.
+            if link is None or link.broken or state_of(self.state.map, boot) == DEAD:
+                continue
+            if not self._may_send_queued(link):
+                continue
             attempt = link.queue.pop(0)
-            sent += 0 if attempt.batch.done else len(attempt.indices)  # that of an expired call is only dropped
+            if not attempt.batch.done:  # the attempt of an expired call is only dropped
+                sent += len(attempt.indices)
             self._send_attempt(boot, link, attempt)
             if self._may_send_queued(link):
                 self._rotation[boot] = None
 
     def _may_send_queued(self, link: Link) -> bool:
         """Return whether the link has a queued attempt that its window allows."""
-        if link.is_held:
+        if link.is_held or not link.queue:
             return False
-        return bool(link.queue) and (
-            len(link.in_flight) < WINDOW or link.queue[0].is_urgent or self._occupied(link) < WINDOW
-        )
+        if len(link.in_flight) < WINDOW or link.queue[0].is_urgent:
+            return True
+        return self._occupied(link) < WINDOW
 
     def _send_to(self, boot: int, link: Link) -> None:
         """Send small calls and schedule queued attempts, or send only a HELLO if the link is broken."""
@@ -145,10 +158,14 @@ class Sender:
             return
         # Send small calls first, because large ones would keep the window full.
         for kind in list(link.small_ops):
-            if self._may_send_shared(link, kind) and (attempt := self.router.gather(link, kind)) is not None:
-                self._send_attempt(boot, link, attempt)
-                if link.is_held:
-                    return
+            if not self._may_send_shared(link, kind):
+                continue
+            attempt = self.router.gather(link, kind)
+            if attempt is None:
+                continue
+            self._send_attempt(boot, link, attempt)
+            if link.is_held:
+                return
         if self._may_send_queued(link):
             self._rotation[boot] = None
         if link.small_ops:  # they wait for the attempts in flight, for up to `HOLD_MS`
@@ -211,13 +228,15 @@ class Sender:
         batch = attempt.batch
         if batch.done:
             return
-        if batch.remaining is not None and not batch.remaining.issuperset(attempt.indices):
+        if batch.remaining is not None and self._has_finished_operations(attempt):
             # Drop operations that finished while the attempt was queued: they may have been reported as not executed.
             attempt.indices = [index for index in attempt.indices if index in batch.remaining]
             if not attempt.indices:
                 return
         is_suitable = suits_direct(attempt)
-        direct = state.direct.get(boot) if is_suitable and may_send_direct(link, attempt, state.now_ms) else None
+        direct = None
+        if is_suitable and may_send_direct(link, attempt, state.now_ms):
+            direct = state.direct.get(boot)
         if direct is None and self._holds(link, attempt):
             return
         request = self.new_number()
@@ -233,17 +252,26 @@ class Sender:
         if size_bytes > wire.SMALL_BYTES:
             attempt.large = True
             attempt.timeout_ms = ATTEMPT_MAX_MS * 2 ** min(attempt.number - 1, 8) + len(body) // 2**20 * MIB_MS
-        state.send_packed(direct or boot, wire.REQUEST, body)
+        destination = boot if direct is None else direct
+        state.send_packed(destination, wire.REQUEST, body)
+        _, frame = state.out[-1]
         if direct is not None:
             # A request that queues behind others gets more time, because repetitions slow down a busy node further.
             wait_ms = min(DIRECT_REPEAT_MS * len(link.in_flight), ATTEMPT_MS / 2)
             repeat_ms = min(state.now_ms + wait_ms, (state.now_ms + deadline_ms) / 2)
-            link.unconfirmed[request] = wire.new_tuple(DirectRequest, (state.out[-1][1], state.now_ms, repeat_ms))
-            attempt.is_direct, state.due_ms = True, min(state.due_ms, repeat_ms)
+            link.unconfirmed[request] = wire.new_tuple(DirectRequest, (frame, state.now_ms, repeat_ms))
+            attempt.is_direct = True
+            state.due_ms = min(state.due_ms, repeat_ms)
         elif not is_suitable:
             attempt.timeout_ms += held_ms(attempt.op)
         elif boot not in state.direct:
-            state.missed_direct[boot] = state.out[-1][1]
+            state.missed_direct[boot] = frame
+
+    @staticmethod
+    def _has_finished_operations(attempt: BatchAttempt) -> bool:
+        """Return whether some operations of an attempt have a result or have failed, and must not be sent again."""
+        remaining = attempt.batch.remaining
+        return remaining is not None and not remaining.issuperset(attempt.indices)
 
     def _pack(self, boot: int, link: Link, attempt: BatchAttempt, request: int, deadline_ms: float) -> bytes:
         """Return the body of the REQUEST for an attempt."""
@@ -263,15 +291,18 @@ class Sender:
             indices = attempt.indices
             shards = pick(shards)
             keys = pick(keys)
-            values, operands, ttls = (None if column is None else pick(column) for column in (values, operands, ttls))
+            values = None if values is None else pick(values)
+            operands = None if operands is None else pick(operands)
+            ttls = None if ttls is None else pick(ttls)
         if op in operations.CACHED_READS:
             operands = state.cache.positions(request, boot, keys)
+        watermark = next(iter(self.router.open_writes), batch.number)
         return packed(
             Request(
                 request,
                 attempt.number,
                 batch.number,
-                next(iter(self.router.open_writes), batch.number),
+                watermark,
                 int(deadline_ms + link.offset_ms),
                 op,
                 indices,
@@ -294,7 +325,8 @@ class Sender:
         until_ms = min(last.sent_ms + DIRECT_HOLD_MS, (self.state.now_ms + attempt.batch.deadline_ms()) / 2)
         link.unconfirmed[number] = last._replace(repeat_ms=min(last.repeat_ms, until_ms))
         link.queue.insert(0, attempt)
-        link.is_held = self.state.tick_due = True
+        link.is_held = True
+        self.state.tick_due = True
         return True
 
     def _send_held(self, boot: int, link: Link) -> None:
@@ -347,7 +379,7 @@ class Sender:
         if attempt is not None and attempt.is_direct:
             link.mark_late(request).mark_in_doubt()
             self.state.record_setback(boot, attempt, "could not reply on the direct connection")
-            self._retries.append((self.state.now_ms, attempt.batch, attempt.still_open(), True))
+            self._retry_attempt(attempt, self.state.now_ms, is_free=True)
 
     # --- periodic tasks --------------------------------------------------------------------------------------------
 
@@ -370,7 +402,7 @@ class Sender:
         """Return the time at which `tick` is next due. Nodes are pinged only while the client `has_calls`."""
         now_ms = self.state.now_ms
         selector = self.router.selector
-        due_ms = [due_ms for due_ms, *_ in self._retries]
+        due_ms = [retry.due_ms for retry in self._retries]
         hedge_delay_ms = selector.hedge_delay_ms if self._hedging else float("inf")
         for boot, link in self.state.links.items():
             if link.unconfirmed:
@@ -384,11 +416,13 @@ class Sender:
                     due_ms.append(attempt.sent_ms + hedge_delay_ms)
                 if attempt.kind is not None and attempt.kind in link.small_ops and now_ms < attempt.sent_ms + HOLD_MS:
                     due_ms.append(attempt.sent_ms + HOLD_MS)
-            if has_calls and link.broken and (link.waiting or link.pinged_ms is not None):
+            if not (has_calls and link.broken):
+                continue
+            if link.waiting or link.pinged_ms is not None:
                 due_ms.append(link.hello_ms + HELLO_MS)
-                if link.pinged_ms is not None and now_ms < (
-                    silent_ms := self.liveness.silent_ms(link, REPLICA_ATTEMPT_MS)
-                ):
+            if link.pinged_ms is not None:
+                silent_ms = self.liveness.silent_ms(link, REPLICA_ATTEMPT_MS)
+                if now_ms < silent_ms:
                     due_ms.append(silent_ms)
         return min(due_ms, default=float("inf"))
 
@@ -403,22 +437,21 @@ class Sender:
         """
         if made_progress:
             self._budget.on_progress()
-        self._retries.append(
-            (
-                self.state.now_ms + backoff_ms(1 if made_progress else batch.attempts, self._rng, hint_ms),
-                batch,
-                indices,
-                False,
-            )
-        )
+        attempts = 1 if made_progress else batch.attempts
+        due_ms = self.state.now_ms + backoff_ms(attempts, self._rng, hint_ms)
+        self._retries.append(_Retry(due_ms, batch, indices, is_free=False))
+
+    def _retry_attempt(self, attempt: BatchAttempt, due_ms: float, *, is_free: bool) -> None:
+        """Schedule a retry of the operations for which `attempt` is the latest, unless they are finished."""
+        self._retries.append(_Retry(due_ms, attempt.batch, attempt.still_open(), is_free))
 
     def _queue_due_retries(self) -> None:
         """Queue the retries that are due and still unfinished, within the retry budget."""
         now_ms = self.state.now_ms
-        due = [item for item in self._retries if item[0] <= now_ms]
+        due = [retry for retry in self._retries if retry.due_ms <= now_ms]
         if not due:
             return
-        self._retries = [item for item in self._retries if item[0] > now_ms]
+        self._retries = [retry for retry in self._retries if retry.due_ms > now_ms]
         for _, batch, indices, is_free in due:
             still_open = [index for index in indices if batch.remaining is None or index in batch.remaining]
             if not still_open:
@@ -429,7 +462,7 @@ class Sender:
                 self.state.counts["retries"] += 1
                 self.router.retry(batch, still_open)
             else:
-                self._retries.append((now_ms + self._budget.wait_ms, batch, still_open, False))
+                self._retries.append(_Retry(now_ms + self._budget.wait_ms, batch, still_open, is_free=False))
 
     def _hedge(self) -> None:
         """Send reads that take longer than usual to a second replica."""
@@ -438,11 +471,9 @@ class Sender:
         hedge_delay_ms = selector.hedge_delay_ms
         for boot, link in list(self.state.links.items()):
             for attempt in list(link.in_flight.values()):
-                if (
-                    attempt.hedged
-                    or not attempt.batch.any_replica
-                    or self.state.now_ms - attempt.sent_ms < hedge_delay_ms
-                ):
+                if attempt.hedged or not attempt.batch.any_replica:
+                    continue
+                if self.state.now_ms - attempt.sent_ms < hedge_delay_ms:
                     continue
                 attempt.hedged = True
                 still_open = attempt.still_open()
@@ -473,13 +504,17 @@ class Sender:
         """
         link = self.state.links[boot]
         self.repeat_direct(boot, link)
-        for request in list(link.in_flight) if requests is None else requests:
+        cause = "has not replied"
+        if requests is None:
+            cause = "has disconnected"
+            requests = list(link.in_flight)
+        for request in requests:
             attempt = link.mark_late(request)
             attempt.mark_in_doubt()
-            self.state.record_setback(boot, attempt, "has disconnected" if requests is None else "has not replied")
+            self.state.record_setback(boot, attempt, cause)
             if attempt.batch.any_replica:
                 link.record_latency(attempt.timeout_ms)
-            self._retries.append((self.state.now_ms, attempt.batch, attempt.still_open(), False))
+            self._retry_attempt(attempt, self.state.now_ms, is_free=False)
         self.liveness.pull_map()
         self.liveness.ping(boot, link)  # a reply may wait for a commit, but a HELLO is answered at once
 
@@ -489,13 +524,17 @@ class Sender:
         The operations of other calls in the same requests are sent again (SAFETY 24).
         """
         batches = {batch for batch in call.batches if batch.number}
-        for boot, link in self.state.links.items() if batches else ():
+        if not batches:
+            return
+        for boot, link in self.state.links.items():
             attempts = {number: sent for number, sent in (link.late | link.in_flight).items() if sent.batch in batches}
-            for frame in self._fragments.withdraw(boot, partial(_is_request_among, attempts)) if attempts else ():
-                attempt = attempts[number := wire.first_number(frame)]
+            if not attempts:
+                continue
+            for frame in self._fragments.withdraw(boot, partial(_is_request_among, attempts)):
+                number = wire.first_number(frame)
                 link.late.pop(number, None)
                 if link.in_flight.pop(number, None) is not None:
-                    self._retries.append((self.state.now_ms, attempt.batch, attempt.still_open(), True))
+                    self._retry_attempt(attempts[number], self.state.now_ms, is_free=True)
                 self.state.tick_due = True
 
     def drop_link(self, boot: int, pause_ms: float = 0.0) -> None:
@@ -507,10 +546,10 @@ class Sender:
         due_ms = self.state.now_ms + pause_ms
         for attempt in link.in_flight.values():
             attempt.mark_in_doubt()
-            self._retries.append((due_ms, attempt.batch, attempt.still_open(), False))
+            self._retry_attempt(attempt, due_ms, is_free=False)
             self.state.record_setback(boot, attempt, "is down or was replaced")
         for attempt in link.queue:
-            self._retries.append((due_ms, attempt.batch, attempt.still_open(), True))
+            self._retry_attempt(attempt, due_ms, is_free=True)
         self.router.reroute_small_ops(link)
 
     def follow_map(self) -> None:
@@ -533,10 +572,11 @@ class Sender:
             ]
             if moved:
                 link.queue = [attempt for attempt in link.queue if attempt not in moved]
-                self._retries += [(now_ms, attempt.batch, attempt.still_open(), True) for attempt in moved]
+                for attempt in moved:
+                    self._retry_attempt(attempt, now_ms, is_free=True)
             if link.small_ops:
                 self.router.reroute_small_ops(link)
-        self._retries = [(now_ms, *rest) for _, *rest in self._retries]  # type: ignore[misc]
+        self._retries = [retry._replace(due_ms=now_ms) for retry in self._retries]
 
 
 def _is_request_among(numbers: Container[int], frame: bytes) -> bool:

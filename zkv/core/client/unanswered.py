@@ -51,12 +51,14 @@ class Unanswered:
 
     def fail(self, call: Call, make_failure: FailureFactory) -> None:
         """Fail the unfinished operations of a call."""
-        in_flight = self._in_flight(call.batches if len(call.batches) < 8 else set(call.batches))
+        batches = call.batches if len(call.batches) < 8 else set(call.batches)  # a short list is quick to search
+        in_flight = self._in_flight(batches)
         known: dict[tuple[object, ...], Failure] = {}
 
         def failure(shard: int, batch: Batch | None, unknown: bool) -> Failure:
             # A failure depends only on these properties of its batch, so equal failures can be shared.
-            name = shard, unknown, batch and (batch.attempts, batch.under_replicated, batch.busy_cause)
+            of_batch = None if batch is None else (batch.attempts, batch.under_replicated, batch.busy_cause)
+            name = shard, unknown, of_batch
             found = known.get(name)
             if found is None:
                 found = known[name] = make_failure(shard, batch, unknown)
@@ -65,10 +67,7 @@ class Unanswered:
         for batch in list(call.batches):
             indices = batch.open_indices_of(call)
             in_doubt = failure_outcome.in_doubt(batch, in_flight)
-            batch_shards = batch.shards
-            self._fail_indices(
-                batch, indices, [failure(batch_shards[index], batch, index in in_doubt) for index in indices]
-            )
+            self._fail_indices(batch, indices, self._failure_of_each(batch, indices, in_doubt, failure))
         if call.pending:  # the rest is queued for the next request, which skips calls that are done
             shards = len(self.state.map.shards)
             for position, key in enumerate(call.keys):
@@ -77,6 +76,14 @@ class Unanswered:
                     call.failures[position] = failure(shard, None, False)
             call.pending = 0
             self.state.finished.append(call)
+
+    @staticmethod
+    def _failure_of_each(
+        batch: Batch, indices: Sequence[int], in_doubt: Container[int], make_failure: FailureFactory
+    ) -> list[Failure]:
+        """Return a failure for each operation. Some of a batch may be in doubt while others are not (SAFETY 25)."""
+        shards = batch.shards
+        return [make_failure(shards[index], batch, index in in_doubt) for index in indices]
 
     def refuse(self, batch: Batch, indices: Sequence[int], text: str, kind: str = REFUSED) -> None:
         """Fail operations that a node has refused permanently. Another attempt may still have executed them."""
@@ -97,9 +104,10 @@ class Unanswered:
     def needs_unavailable_shard(self, calls: Iterable[Call]) -> bool:
         """Return whether an unfinished operation needs an unavailable shard."""
         unavailable = self.unavailable
+        for batch in _open_batches(calls):
+            if any(batch.shards[index] in unavailable for index in batch.open_indices()):
+                return True
         return any(
-            batch.shards[index] in unavailable for batch in _open_batches(calls) for index in batch.open_indices()
-        ) or any(
             not unavailable.keys().isdisjoint(queued.shards)
             for link in self.state.links.values()
             for queued in link.small_ops.values()
