@@ -56,8 +56,10 @@ def is_from_peer(source: Address, header: wire.Header, shard_map: ShardMap) -> b
     """Return whether a frame of one of the `PEER_KINDS` comes from a member of `shard_map`, or is relayed for one."""
     if header.kind == wire.RESOLVE and source == MANAGER:
         return header.cluster == shard_map.cluster and bool(shard_map.version)
-    is_member = header.cluster == shard_map.cluster and header.sender in shard_map.members
-    return is_member and (header.kind in PEER_REQUESTS or source == header.sender)
+    if header.cluster != shard_map.cluster or header.sender not in shard_map.members:
+        return False
+    # A reply must also arrive on the connection to its sender.
+    return header.kind in PEER_REQUESTS or source == header.sender
 
 
 def code_of(error: Exception) -> int:
@@ -105,7 +107,8 @@ class Rejections:
         protocol = wire.other_protocol(frame)
         if protocol is not None:
             kind = f"{PROTOCOL_KIND}{protocol}"
-            has_room = sum(kind.startswith(PROTOCOL_KIND) for kind in self.counts) < PROTOCOLS_COUNTED
+            counted = [name for name in self.counts if name.startswith(PROTOCOL_KIND)]
+            has_room = len(counted) < PROTOCOLS_COUNTED
             return kind if has_room or kind in self.counts else NOISE
         is_frame = len(frame) >= wire.HEADER.size and frame.startswith(wire.MAGIC)
         return wire.KIND_NAMES.get(frame[wire.KIND_OFFSET], NOISE) if is_frame else NOISE

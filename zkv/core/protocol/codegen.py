@@ -87,7 +87,8 @@ def as_array(record: type[tuple[Any, ...]], own_length: Collection[str] = ()) ->
         scope[f"read_{name}"] = codec.read
         field = f"_{name}"  # the prefix avoids shadowing a name in `scope`
         fields += f"{field}, "
-        unless_nil, or_nil = (f"None if {field} is None else ", f"{field} is None or ") if may_be_nil else ("", "")
+        unless_nil = f"None if {field} is None else " if may_be_nil else ""
+        or_nil = f"{field} is None or " if may_be_nil else ""
         packed.append(field if codec.pack is None else f"{unless_nil}pack_{name}({field})")
         if codec.read is not None:
             steps.append(f"{field} = {unless_nil}read_{name}({field})")
@@ -95,7 +96,8 @@ def as_array(record: type[tuple[Any, ...]], own_length: Collection[str] = ()) ->
             steps.append(f"{or_nil}{codec.test.format(field)} or refuse(record, {name!r})")
         if codec.is_column:
             columns[name in own_length].append((may_be_nil, name))
-    for (_, first), *others in map(sorted, filter(None, columns.values())):
+    for alike in filter(None, columns.values()):
+        (_, first), *others = sorted(alike)  # the columns that cannot be nil come first
         for may_be_nil, name in others:
             or_nil = f"_{name} is None or " if may_be_nil else ""
             steps.append(f"{or_nil}len(_{name}) == len(_{first}) or refuse(record, {name!r})")
@@ -117,7 +119,9 @@ def _codec_of(hint: Any) -> tuple[FieldCodec, bool]:
     for annotated in (hint, *get_args(hint)):
         for annotation in getattr(annotated, "__metadata__", ()):
             if isinstance(annotation, FieldCodec):
-                return annotation.compile() if annotation.compile else annotation, type(None) in get_args(hint)
+                codec = annotation.compile() if annotation.compile else annotation
+                may_be_nil = type(None) in get_args(hint)
+                return codec, may_be_nil
     return _IDENTITY, False
 
 
@@ -167,10 +171,17 @@ def with_optional_last(record: type[tuple[Any, ...]]) -> RecordCodec:
     """Return the codec of an array whose last field is omitted if it is None, because earlier releases refuse it."""
     shorter = len(record._fields) - 1  # type: ignore[attr-defined]
     fields_of, record_of = as_array(record)
-    return RecordCodec(
-        lambda instance: fields_of(instance)[: shorter + (instance[-1] is not None)],
-        lambda body: record_of([*body, None] if len(_as_list(body)) == shorter else body),
-    )
+
+    def encode(instance: Any) -> Any:
+        fields = fields_of(instance)
+        return fields[:shorter] if instance[-1] is None else fields
+
+    def decode(body: Any) -> Any:
+        if len(_as_list(body)) == shorter:
+            body = [*body, None]
+        return record_of(body)
+
+    return RecordCodec(encode, decode)
 
 
 def with_optional_fields(record: type[tuple[Any, ...]], count: int) -> RecordCodec:
@@ -186,7 +197,9 @@ def with_optional_fields(record: type[tuple[Any, ...]], count: int) -> RecordCod
 
     def decode(body: Any) -> Any:
         lacking = full - len(_as_list(body))
-        return record_of(body + [None] * lacking if 0 < lacking <= count else body)
+        if 0 < lacking <= count:
+            body = body + [None] * lacking
+        return record_of(body)
 
     return RecordCodec(encode, decode)
 

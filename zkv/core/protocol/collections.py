@@ -387,17 +387,24 @@ VERBS.update(
     for kind, prefix in PREFIX_OF.items()
 )
 
+_UNKNOWN_VERB: Final = "invalid call on a collection: the verb is missing or unknown"
+
 
 def verb_of(packed: bytes) -> str:
     """Return the verb of a call that this process has packed: a short array, which begins with a short str."""
-    return packed[2 : 2 + packed[1] % 32].decode()
+    length = packed[1] % 32  # the low five bits of a MessagePack fixstr
+    return packed[2 : 2 + length].decode()
 
 
 def read_call(packed: Any) -> list[Any]:
     """Return `[verb, argument, …]` from the value of a COLLECTION operation. Raises `Malformed`."""
     call = wire.unpack_foreign(packed) if type(packed) is bytes else None
-    if not (type(call) is list and call and type(call[0]) is str and (verb := VERBS.get(call[0]))):
-        raise Malformed("invalid call on a collection: the verb is missing or unknown")
+    if type(call) is not list or not call:
+        raise Malformed(_UNKNOWN_VERB)
+    name = call[0]
+    verb = VERBS.get(name) if type(name) is str else None
+    if verb is None:
+        raise Malformed(_UNKNOWN_VERB)
     if len(call) != 1 + len(verb.arguments) or not all(map(operator.call, verb.arguments, call[1:])):
-        raise Malformed(f"invalid arguments of {call[0]}")
+        raise Malformed(f"invalid arguments of {name}")
     return call

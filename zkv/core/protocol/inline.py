@@ -22,6 +22,9 @@ MAX_VALUE_BYTES: Final = 255
 """A longer value gets an entry, from which it can be spilled to disk."""
 _CURSOR_OFFSET: Final = HEADER_FIELDS.size - len(INLINE_MARK)
 _ARRAY_OF_TWO: Final = b"\x92"
+_INT_64: Final = b"\xd3"
+_UINT_64: Final = b"\xcf"
+"""These three are the first bytes of their types in MessagePack."""
 
 
 def packed(kind: int, generation: int, length: int, members: Mapping[bytes, Any]) -> ExtType:
@@ -38,7 +41,9 @@ def _packed_wide(value: Any) -> bytes:
     """Pack an integer in the longest form of MessagePack, so that a counter can be incremented on a full node."""
     if type(value) is not int:
         return wire.pack(value)
-    return b"\xd3" + value.to_bytes(8, signed=True) if value < 0 else b"\xcf" + value.to_bytes(8)
+    if value < 0:
+        return _INT_64 + value.to_bytes(8, signed=True)
+    return _UINT_64 + value.to_bytes(8)
 
 
 def is_small(header: ExtType, values: Collection[Any]) -> bool:

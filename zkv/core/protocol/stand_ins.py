@@ -31,19 +31,22 @@ def with_stand_ins(settings: ClusterSettings, prefix: str | bytes, values: Seque
     """Return the values of a scan or a watch of `prefix`, with stand-ins if a client of 0.1 may have asked for them."""
     if settings.oldest_client != "0.1" or is_reserved(prefix):  # 0.1 has no namespaces and no tuple keys
         return values
-    return [_stand_in(header) if (header := header_of(value)) else value for value in values]
+    shown = []
+    for value in values:
+        header = header_of(value)
+        shown.append(value if header is None else _stand_in(header))
+    return shown
 
 
 def with_headers(values: list[Any]) -> list[Any]:
     """Return the values of a scan or a watch, with the header that each stand-in has replaced."""
     if ExtType not in map(type, values):
         return values
-    return [
-        _header(value.data)
-        if type(value) is ExtType and value.data[:4] == _START and value.code == _CODE_PACKED
-        else value
-        for value in values
-    ]
+    restored = list(values)
+    for at, value in enumerate(values):
+        if type(value) is ExtType and value.code == _CODE_PACKED and value.data.startswith(_START):
+            restored[at] = _header(value.data)
+    return restored
 
 
 def _stand_in(header: Header) -> ExtType:

@@ -39,6 +39,7 @@ STEP_OPS: Final = 4096
 """Maximum number of operations that one step, EVALUATE or DRAFT evaluates, besides the one whose result is wanted."""
 SERIES_OPS: Final = 256
 """Maximum number of operations in the value of a SERIES."""
+_INVALID_DRAFT: Final = f"invalid DRAFT: expected a transaction id, an index and operations in {STEP_BYTES} bytes"
 _KEY: Final = attrgetter("key")
 _LOW: Final = attrgetter("low")
 _LENGTH: Final = attrgetter("length")
@@ -206,14 +207,17 @@ def read_step(packed: Any, shard: int, shards: int) -> TransactionStep:
     step: TransactionStep = CODECS[TransactionStep].decode(wire.unpack_foreign(packed))
     reads, ranges, ops = step[:3]
     room = SHARE_KEYS - len(reads) - sum(map(_LENGTH, ranges))
-    has_room = len(ops) <= room or (len(ops) <= STEP_OPS and len({step_op.key for step_op in ops}) <= room)
+    has_room = len(ops) <= room
+    if not has_room and len(ops) <= STEP_OPS:  # several operations on one key count once
+        has_room = len({step_op.key for step_op in ops}) <= room
     if len(ranges) > TRANSACTION_RANGES or not has_room:
         raise Malformed(f"invalid step: at most {SHARE_KEYS} keys and {TRANSACTION_RANGES} ranges are allowed")
     if len(ops) > STEP_OPS and any(step_op.value is not None for step_op in ops):
         raise Malformed(f"invalid step: more than {STEP_OPS} operations with values must be sent in parts")
     if (step.grace_ms or 0) > GRACE_MS:
         raise Malformed(f"invalid step: its grace period may be at most {GRACE_MS} ms")
-    if step.home >= shards or (step.participants and max(len(step.participants), *step.participants) >= shards):
+    has_wrong_participants = bool(step.participants) and max(len(step.participants), *step.participants) >= shards
+    if step.home >= shards or has_wrong_participants:
         raise Malformed("invalid step: it names a shard that does not exist")
     if step.decided is not None and not 0 < len(step.decided) <= TRANSACTION_ID_BYTES:
         raise Malformed(f"invalid step: the id of a transaction has 1 to {TRANSACTION_ID_BYTES} bytes")
@@ -241,8 +245,10 @@ def features_within(op: int, packed: bytes, ttl_ms: int = 0) -> set[str]:
     elif op in operations.ALL_SERIES:
         ops = [Op(inner, "", *arguments) for inner, *arguments in wire.unpack(packed)]
     else:
-        value = wire.unpack(packed)
-        ops = [Op(inner, "", call, 0, ttl) for inner, call, ttl in (value[2] if op == operations.DRAFT else value)]
+        rows = wire.unpack(packed)
+        if op == operations.DRAFT:
+            _transaction, _start, rows = rows
+        ops = [Op(inner, "", call, 0, ttl) for inner, call, ttl in rows]
     calls = [inner for inner in ops if inner.op == operations.COLLECTION]
     needed = {operations.FEATURE_OF.get(inner.op, "") for inner in ops}
     needed.update(VERBS[verb_of(call.value)].feature for call in calls)
@@ -263,9 +269,13 @@ def read_collection_ops(op: int | bytes, key: Any, packed: Any, ttl_ms: int = 0)
     value = wire.unpack_foreign(packed) if type(packed) is bytes and len(packed) <= STEP_BYTES else None
     if op == operations.EVALUATE:
         return _read_rows(key, value, 0)
-    transaction, start, rows = value if type(value) is list and len(value) == 3 else (None, None, None)
-    if type(transaction) is not bytes or len(transaction) > TRANSACTION_ID_BYTES or type(start) is not int or start < 0:
-        raise Malformed(f"invalid DRAFT: expected a transaction id, an index and operations in {STEP_BYTES} bytes")
+    if type(value) is not list or len(value) != 3:
+        raise Malformed(_INVALID_DRAFT)
+    transaction, start, rows = value
+    if type(transaction) is not bytes or len(transaction) > TRANSACTION_ID_BYTES:
+        raise Malformed(_INVALID_DRAFT)
+    if type(start) is not int or start < 0:
+        raise Malformed(_INVALID_DRAFT)
     return DraftCall(transaction, start, _read_rows(key, rows, start), len(packed))
 
 
@@ -291,7 +301,8 @@ def _checked(step_op: Op) -> Op:
     """Return a client's operation, with the call of a COLLECTION unpacked. Raises `Malformed`."""
     if step_op.op == operations.COLLECTION:
         return wire.new_tuple(Op, (*step_op[:2], read_call(step_op.value), *step_op[3:]))
-    if step_op.op not in operations.EVALUATIONS or (step_op.value is None and step_op.op in operations.TAKES_VALUE):
+    lacks_value = step_op.value is None and step_op.op in operations.TAKES_VALUE
+    if step_op.op not in operations.EVALUATIONS or lacks_value:
         raise Malformed(f"invalid step: operation {step_op.op} is unknown, or lacks its value")
     if is_header(step_op.value):
         raise Malformed(FORGED_HEADER)

@@ -94,7 +94,8 @@ def read_poll(packed: Any, shards: int) -> Poll:
     if max(len(poll.added), len(poll.removed)) > MAX_CHANGES or not all(type(name) is int for name in poll.removed):
         raise Malformed(f"invalid poll: it may add and remove at most {MAX_CHANGES} interests, whose ids are ints")
     added = [_read_interest(row, shards) for row in poll.added]
-    if sum(len(row[3]) for row in added if row[1] == PREFIX) > MAX_TOKENS:
+    prefix_interests = [details for _name, kind, _key, *details in added if kind == PREFIX]
+    if sum(len(tokens) for _shards, tokens in prefix_interests) > MAX_TOKENS:
         raise Malformed(f"invalid poll: it has more than {MAX_TOKENS} tokens")
     return poll._replace(added=added)
 
@@ -102,21 +103,28 @@ def read_poll(packed: Any, shards: int) -> Poll:
 def _read_interest(row: Any, shards: int) -> list[Any]:
     fields: list[Any] = row if type(row) is list else []
     name, kind, key, *details = fields
-    if type(name) is not int or type(key) not in (str, bytes) or len(key) > MAX_KEY_BYTES or is_internal(key):
+    is_key = type(key) in (str, bytes) and len(key) <= MAX_KEY_BYTES
+    if type(name) is not int or not is_key or is_internal(key):
         raise Malformed("invalid interest: expected an id, a kind, and a key that is not internal")
     types = list(map(type, details))
     if kind == ITEM and not types:
         return [name, ITEM, key]
-    if kind == ITEM and types == [bytes, bool, int] and len(details[0]) <= GROUP_NAME_BYTES and details[2] > 0:
-        return [name, ITEM, key, GroupWait(*details)]
     if kind == KEY and types == [int, type(None)]:
         return [name, KEY, key, *details]
-    if kind == KEY and types == [int, bytes] and len(details[1]) <= MAX_CALL_BYTES:
-        if VERBS[read_call(details[1])[0]].effect == READS:
-            return [name, KEY, key, *details]
+    if kind == ITEM and types == [bytes, bool, int]:
+        wait = GroupWait(*details)
+        if len(wait.group) <= GROUP_NAME_BYTES and wait.most > 0:
+            return [name, ITEM, key, wait]
+    elif kind == KEY and types == [int, bytes]:
+        version, call = details
+        if len(call) <= MAX_CALL_BYTES:
+            verb, *_ = read_call(call)
+            if VERBS[verb].effect == READS:
+                return [name, KEY, key, version, call]
     elif kind == PREFIX and types == [bytes, bytes]:
-        numbers = wire.unpack_u16(details[0])
-        tokens = wire.unpack_u64(details[1])
+        packed_shards, packed_tokens = details
+        numbers = wire.unpack_u16(packed_shards)
+        tokens = wire.unpack_u64(packed_tokens)
         if 0 < len(numbers) == len(tokens) and max(numbers) < shards:
             return [name, PREFIX, key, numbers, tokens]
     raise Malformed(f"invalid interest {name}: its kind is unknown, its call writes, or its fields do not fit")

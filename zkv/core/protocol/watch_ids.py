@@ -31,7 +31,10 @@ def watch_id(namespace: str | None, random_bits: int) -> int:
 def pin_name(prefix: Key, watch: int) -> Key:
     """Return the name of the pin of a watch."""
     mark = watch >> RANDOM_BITS
-    return NAMESPACE_PIN + mark.to_bytes(4) if prefix == TUPLE_PREFIX and mark & _HASHES else prefix
+    has_namespace_hash = mark & _HASHES
+    if prefix == TUPLE_PREFIX and has_namespace_hash:
+        return NAMESPACE_PIN + mark.to_bytes(4)
+    return prefix
 
 
 def namespace_pin_name(namespace: bytes) -> bytes:

@@ -369,11 +369,14 @@ def decode_body(frame: bytes, offset: int = HEADER.size) -> Any:
     try:
         if len(frame) <= _UNCHECKED_BYTES:
             return _unpackb(frame[offset:], strict_map_key=False)
-        body, size = memoryview(frame)[offset:], len(frame) - offset
+        body = memoryview(frame)[offset:]
+        size = len(frame) - offset
         if frame[KIND_OFFSET] == REPLY:  # trusted, as it comes from a node; a copy would slow a large get by a fifth
             return _unpackb(body, max_array_len=_FLAT_ITEMS[1], max_map_len=0)
-        if size <= _FLAT_AT_ONCE_BYTES and frame[KIND_OFFSET] in _FLAT and (found := _unpack_if_flat(body)):
-            return found
+        if size <= _FLAT_AT_ONCE_BYTES and frame[KIND_OFFSET] in _FLAT:
+            found = _unpack_if_flat(body)
+            if found:
+                return found
         reader = msgpack.Unpacker(read_size=size, max_buffer_size=size, max_array_len=0, max_map_len=0)
         reader.feed(body)
         if frame[KIND_OFFSET] not in _FLAT:
@@ -421,7 +424,9 @@ def _unpack_if_flat(body: memoryview) -> list[Any] | None:
         found = _unpackb(body, max_array_len=_FLAT_ITEMS[1], max_map_len=0, list_hook=count_array)
     except (ValueError, msgpack.exceptions.UnpackException):
         return None
-    is_flat = type(found) is list and len(found) <= _FLAT_ITEMS[0] and arrays == 1 + countOf(map(type, found), list)
+    if type(found) is not list or len(found) > _FLAT_ITEMS[0]:
+        return None
+    is_flat = arrays == 1 + countOf(map(type, found), list)  # each other array is an item of the outermost one
     return found if is_flat else None
 
 
@@ -454,7 +459,9 @@ def may_be_frame(head: bytes | memoryview, size: int) -> bool:
 
     The runtime checks this before it copies the message.
     """
-    return size <= SHORT_BYTES or (bytes(head[: len(MAGIC)]) == MAGIC and head[KIND_OFFSET] in LONG)
+    if size <= SHORT_BYTES:
+        return True
+    return bytes(head[: len(MAGIC)]) == MAGIC and head[KIND_OFFSET] in LONG
 
 
 def number(item: object, maximum: int = 2**64 - 1) -> int:

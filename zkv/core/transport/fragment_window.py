@@ -87,8 +87,11 @@ class LinkSpeeds:
 
     def fragment_bytes(self, peer: Address, now_ms: float, *, assume_slow: bool) -> int:
         """Return the fragment size for `peer`. With `assume_slow`, it is small unless the link is known to be fast."""
-        short = peer in self._slow or (assume_slow and not self.is_fast(peer, now_ms))
-        return SMALL_FRAGMENT_BYTES if short else FRAGMENT_BYTES
+        if peer in self._slow:
+            return SMALL_FRAGMENT_BYTES
+        if assume_slow and not self.is_fast(peer, now_ms):
+            return SMALL_FRAGMENT_BYTES
+        return FRAGMENT_BYTES
 
     def record_rtt(self, peer: Address, min_rtt_ms: float, now_ms: float) -> None:
         """Classify the link to `peer` by the minimum round-trip time of its fragments, at the end of a transfer."""

@@ -192,12 +192,14 @@ class Fragments:
             if outbox is not None and outbox.user != user_of(to):  # another peer now has this route (SAFETY 56)
                 del self._outboxes[to]
                 outbox = None
-            if (outbox is None or _may_overtake(to, frame)) and self._admit_whole(to, frame, now_ms):
+            may_leave_now = outbox is None or _may_overtake(to, frame)
+            if may_leave_now and self._admit_whole(to, frame, now_ms):
                 to_send.append((to, frame))
                 continue
             if outbox is None:
                 outbox = self._outboxes[to] = _Outbox(to)
-            outbox.enqueue(frame, QUEUE_BYTES if type(to) is int else REPLY_QUEUE_BYTES)
+            limit_bytes = QUEUE_BYTES if type(to) is int else REPLY_QUEUE_BYTES
+            outbox.enqueue(frame, limit_bytes)
         for to in list(self._outboxes):
             self._abandon_stalled(to, now_ms)
             if to in self._outboxes:
@@ -279,7 +281,8 @@ class Fragments:
                     outbox.transfers[newest.number] = newest
             else:
                 break
-        if not outbox.transfers or (isinstance(to, bytes) and self._slow_readers.is_blocked(to, now_ms)):
+        is_blocked = isinstance(to, bytes) and self._slow_readers.is_blocked(to, now_ms)
+        if not outbox.transfers or is_blocked:
             del self._outboxes[to]
 
     def _new_transfer(self, to: Address, frame: bytes, now_ms: float) -> _Transfer:

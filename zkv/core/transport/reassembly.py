@@ -56,7 +56,8 @@ class Reassembler:
         if not index < count <= FRAGMENTS_LIMIT or count < 2 or len(chunk) > FRAGMENT_BYTES:
             raise Malformed("invalid fragment: its index, count or size is out of range")
         partial = self.by_source.get(source)
-        if index == 0 and (partial is None or (partial.sender, partial.number) != (sender, number)):
+        is_other_frame = partial is None or (partial.sender, partial.number) != (sender, number)
+        if index == 0 and is_other_frame:
             if partial is not None and partial.sender == sender and number < partial.number:
                 return None  # a delayed duplicate from an earlier frame
             _check_first_fragment(source, chunk, count)

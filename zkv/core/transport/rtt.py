@@ -31,7 +31,8 @@ class RoundTrip:
 
     def record(self, took_ms: float) -> None:
         """Update the estimate with the round-trip time of one reply."""
-        self.estimate_ms = min(took_ms, GROWTH * self.estimate_ms or took_ms)
+        highest_ms = GROWTH * self.estimate_ms if self.estimate_ms else took_ms
+        self.estimate_ms = min(took_ms, highest_ms)
         self.bound_ms = BOUND_FACTOR * self.estimate_ms
 
 

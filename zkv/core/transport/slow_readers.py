@@ -64,7 +64,10 @@ class SlowReaders:
     def is_trusted(self, route: bytes) -> bool:
         """Return whether the connection can be sent more without first showing that it reads."""
         reader = self._readers.get(route)
-        return reader is None or (reader.bytes < self._limit_bytes() and reader.block_ms == BLOCK_MS)
+        if reader is None:
+            return True
+        was_never_blocked = reader.block_ms == BLOCK_MS
+        return reader.bytes < self._limit_bytes() and was_never_blocked
 
     def on_stalled(self, route: bytes, now_ms: float) -> None:
         """Record a fragment that was not acknowledged in time. The first may only have been lost, and is forgiven."""

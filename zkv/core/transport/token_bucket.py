@@ -22,7 +22,9 @@ class TokenBuckets:
         """Take a token from the peer's bucket, and return whether there was one."""
         full_ms = max(now_ms, self._full_ms.pop(peer, now_ms))
         allowed = full_ms - now_ms <= self._ahead_ms
-        self._full_ms[peer] = full_ms + allowed * self._every_ms
+        if allowed:
+            full_ms += self._every_ms
+        self._full_ms[peer] = full_ms
         if len(self._full_ms) > PEERS:
             del self._full_ms[next(iter(self._full_ms))]
         return allowed
