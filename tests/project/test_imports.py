@@ -1,6 +1,5 @@
 """Commands import little, programs import the whole client, and no process mixes two releases."""
 
-import ast
 import re
 import shutil
 import subprocess
@@ -15,18 +14,16 @@ from tests.process.support import STEADY, WAIT_S, environment
 from zkv import _release
 
 PACKAGE = Path(zkv.__file__).parent
-MODULES_OF_PUT = 182
-DEFERRED_CALLS = """
+MODULES_OF_PUT = 255
+FIRST_CALLS = """
 import sys
-from zkv._startup import own_process, quick_imports
-own_process()
-with quick_imports(defer=True):
-    from zkv import Client
-assert "zkv.client.pipelines" not in sys.modules
+from zkv import Client
+imported = set(sys.modules)
 with Client(sys.argv[1], timeout_s=30) as kv, kv.lock("one", 60), kv.watch("n"), kv.pipeline():
     kv.mput({"n": 1, "m": 1}, atomic=True)
     assert (kv.update("n", lambda n: n + 1), kv.transact(lambda tx: tx.get("n"))) == (2, 2)
     assert not kv.wait_for_change("missing", timeout_s=0.05)
+print(*(name for name in sys.modules if name.startswith("zkv") and name not in imported))
 """
 
 
@@ -38,43 +35,26 @@ def python(code, *arguments, cwd=PACKAGE.parent):
 
 
 @pytest.mark.process
-def test_put_imports_few_modules_and_the_others_are_imported_when_called():
+def test_put_imports_few_modules_and_first_calls_of_a_program_import_none():
     code = "import atexit, sys; atexit.register(lambda: print(*sys.modules)); from zkv.cli.main import main; main()"
     with zkv.LocalCluster(nodes=1, replicas=1, shards=2, **STEADY) as cluster:
         manager = f"--manager={cluster.manager}", "--timeout=30"
         of_put = [name for name in python(code, "put", "a", "1", *manager) if name.startswith("zkv")]
         assert len(of_put) <= MODULES_OF_PUT
-        assert "zkv.client.transactions" not in of_put
-        python(DEFERRED_CALLS, cluster.manager)
+        assert "zkv.client.async_client" not in of_put
+        assert python(FIRST_CALLS, cluster.manager) == []
 
 
-def test_program_gets_no_stand_ins_even_if_it_embeds_a_command():
+def test_program_that_embeds_a_command_keeps_its_garbage_collector():
     python("""
-import gc, typing, click, zkv
+import gc, click
 from zkv.cli.client import main
 from zkv.cli.common.client_context import ClientContext
 frozen = gc.get_freeze_count()
 main(["--version"], standalone_mode=False)
 ClientContext(click.Context(main), {"json_": False, "timeout": 1, "manager": "tcp://127.0.0.1:1"}).open().close()
-assert typing.get_type_hints(zkv.Client.pipeline)["return"] is zkv.Pipeline
 assert gc.get_freeze_count() == frozen
 """)
-
-
-def test_names_that_are_imported_on_first_use_are_only_called_or_annotations():
-    sources = {path: path.read_text(encoding="utf-8") for path in PACKAGE.rglob("*.py")}
-    for path in (path for path, source in sources.items() if "\nwith on_first_use():" in source):
-        tree = ast.parse(sources[path])
-        (block,) = (node for node in tree.body if isinstance(node, ast.With))
-        assert all(isinstance(statement, ast.ImportFrom) for statement in block.body)
-        aliases = [alias for statement in block.body for alias in statement.names]
-        assert not any(alias.asname for alias in aliases)
-        allowed = {node.func for node in ast.walk(tree) if isinstance(node, ast.Call)}
-        for node in ast.walk(tree):
-            if annotation := getattr(node, "annotation", None) or getattr(node, "returns", None):
-                allowed.update(ast.walk(annotation))
-        used = {node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and node not in allowed}
-        assert not used & {alias.name for alias in aliases}, path
 
 
 @cache

@@ -20,15 +20,18 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, Self, TypeVar, Type
 
 from zkv._release import FOR_CLIENTS, keep_sources
 from zkv._signals import is_signal
-from zkv._startup import is_deferring, on_first_use
+from zkv._startup import is_short_command
 from zkv.client.arguments import checked_prefix
 from zkv.client.cached_reads import bind_cached_reads
 from zkv.client.collections.factories import BlockingCollections
 from zkv.client.contention.parking import Park
+from zkv.client.contention.shared import SharedState, shared_state_of
 from zkv.client.flush import FlushOperations
 from zkv.client.namespaces import in_namespace
 from zkv.client.operations import Operations
 from zkv.client.options import ClientBase, client_docstring
+from zkv.client.pipelines import Pipeline
+from zkv.client.plan_fitting import fit_after_waiting
 from zkv.client.plans import (
     Begin,
     Blocking,
@@ -46,11 +49,16 @@ from zkv.client.plans import (
 )
 from zkv.client.polling.first import FirstOperations
 from zkv.client.ranges import RangeOperations
+from zkv.client.recipes.locks import Lock
 from zkv.client.recipes.update import UpdateOperations
 from zkv.client.recipes.waits import WaitOperations
 from zkv.client.results import AckLevel, Entry, Key
 from zkv.client.scan import Scan, ScanOperations
+from zkv.client.transactions.arguments import BoundFunction
+from zkv.client.transactions.coordinator import Coordinator
+from zkv.client.transactions.function import check_call, run_blocking
 from zkv.client.translate import call_of, outcome_of
+from zkv.client.watch import Watch
 from zkv.core.client.calls import Call, OpResult
 from zkv.core.client.read_cache import ReadCache
 from zkv.core.client.waits.results import store_doubt
@@ -64,16 +72,6 @@ from zkv.runtime.client.shared_connections import ConnectionRetired, acquire_con
 from zkv.runtime.client.sync_connection import Connection
 from zkv.runtime.clock import now_ms
 from zkv.values.whole import ENCODED
-
-with on_first_use():
-    from zkv.client.contention.shared import SharedState, shared_state_of
-    from zkv.client.pipelines import Pipeline
-    from zkv.client.plan_fitting import fit_after_waiting
-    from zkv.client.recipes.locks import Lock
-    from zkv.client.transactions.arguments import BoundFunction
-    from zkv.client.transactions.coordinator import Coordinator
-    from zkv.client.transactions.function import check_call, run_blocking
-    from zkv.client.watch import Watch
 
 if TYPE_CHECKING:
     from zkv.client.recipes.caching import Cached, P, T
@@ -442,20 +440,17 @@ class Client(
         Reconnect after a fork, an interrupt during a step, or the loss of the cluster.
         """
         connection = self._connection
-        if (
-            connection is not None
-            and not (connection.leader or connection.failed or self._handle.closed or sys.is_finalizing())
-            and connection.map.version
-            and connection.links.poller.pid == os.getpid()
-        ):
-            return connection  # the common case, without a further function call
+        # The common case needs no further function call. With a `leader`, this call may have interrupted a step.
+        if connection is not None and not connection.leader:
+            has_ended = connection.failed or self._handle.closed or sys.is_finalizing()
+            if not has_ended and connection.map.version and connection.links.poller.pid == os.getpid():
+                return connection
         if self._handle.closed:
             raise ClosedError("this client is closed")
         if sys.is_finalizing():
             raise ClosedError("cannot use a client during interpreter shutdown: call it from `atexit`, not a finalizer")
-        if connection is None or (
-            (connection.is_unusable or not connection.map.version) and not self._is_usable(connection)
-        ):
+        needs_check = connection is not None and (connection.is_unusable or not connection.map.version)
+        if connection is None or (needs_check and not self._is_usable(connection)):
             self._discover_cluster()
             connection = self._connect()
             self._start_stats(connection.core)
@@ -476,7 +471,9 @@ class Client(
         connection = self._connection
         if connection is None or connection.failed or self._handle.closed:
             return None
-        return None if connection.leader and connection.is_reentered() else connection.cache
+        if connection.leader and connection.is_reentered():
+            return None
+        return connection.cache
 
     def _get_wait_connection(self) -> Connection:
         """Return a usable connection for waits."""
@@ -495,13 +492,13 @@ class Client(
         connection: Connection = self._waiting[1]
         aside = 0
         while connection.leader and connection.is_reentered():
-            aside = aside + 1
+            aside += 1
             connection = connect(aside)
         return connection
 
     def _wait_shared(self, plan: Many[Any]) -> Any:
         connection = self._get_wait_connection()
-        (sent, call) = self._waiting_call(plan)
+        sent, call = self._waiting_call(plan)
         try:
             connection.perform(call, self._handle)
         except ConnectionRetired:
@@ -511,8 +508,10 @@ class Client(
     def _run(self, plan: Any) -> Any:
         """Run a plan in the calling thread and return its result."""
         kind = type(plan)
-        if kind is FetchMap and (known := self._get_connection().fresh_map) is not None:
-            return known
+        if kind is FetchMap:
+            known = self._get_connection().fresh_map
+            if known is not None:
+                return known
         if kind is Many and plan.ack == wire.SHARED_WAIT:
             return self._wait_shared(plan)
         if kind is One or kind is Many or kind is FetchMap:
@@ -524,11 +523,9 @@ class Client(
                 connection = self._get_connection()  # first, because it may take the namespace from ZKV_MANAGER
                 sent = plan if self.namespace is None else in_namespace(self.namespace, plan)
                 try:
-                    done = (
-                        connection.perform_fast(sent, self._handle, start_ms, start_ms + timeout_ms)
-                        if kind is One
-                        else None
-                    )
+                    done = None
+                    if kind is One:
+                        done = connection.perform_fast(sent, self._handle, start_ms, start_ms + timeout_ms)
                     if type(done) is OpResult and self._on_call is None:
                         return sent.finish(done, connection.map)
                     call = done if isinstance(done, Call) else call_of(sent, start_ms, timeout_ms)
@@ -555,15 +552,14 @@ class Client(
         if kind is WaitAny:
             return self._wait_any(plan)
         if kind is Begin:
-            return self._get_wait_connection().begin(self._waiting_call(plan.plan)[1], self._handle)
+            return self._begin_wait(plan)
         if kind is Cancel:
             for pending in plan.pending:
                 pending.connection.give_up((pending,))
             return None
         if kind is Protected:
-            return run_deferring_stops(
-                partial(self._run_procedure, plan.steps), plan.undo and partial(self._undo, plan)
-            )
+            undo = None if plan.undo is None else partial(self._undo, plan)
+            return run_deferring_stops(partial(self._run_procedure, plan.steps), undo)
         return self._run_procedure(plan)
 
     def _shared_state(self) -> SharedState:
@@ -606,6 +602,11 @@ class Client(
         with suppress(ZkvError):  # the caller gets the exception of its signal handler instead
             self._run(plan.undo(result))
 
+    def _begin_wait(self, step: Begin) -> Any:
+        connection = self._get_wait_connection()
+        _, call = self._waiting_call(step.plan)
+        return connection.begin(call, self._handle)
+
     def _wait_any(self, plan: WaitAny) -> ShardMap:
         connection = self._get_wait_connection()
         if any(pending.connection is not connection or pending.handle.closed for pending in plan.pending):
@@ -640,6 +641,6 @@ class Client(
 
 bind_cached_reads(Client)
 bind_operations(Client, Client._run)
-if not is_deferring():
+if not is_short_command():
     keep_sources(FOR_CLIENTS)
 __all__: list[Literal["Client"]] = ["Client"]

@@ -11,7 +11,6 @@ import msgpack
 from msgpack import ExtType
 
 from zkv._signals import is_interruption
-from zkv._startup import on_first_use
 from zkv.core.columns import types_in
 from zkv.core.settings import MAX_VALUE_BYTES, ClusterSettings
 from zkv.core.units import exact_size
@@ -42,10 +41,8 @@ from zkv.values.forms import FORMS, INT_HIGH, INT_LOW, NATIVE, Form, atom_from
 from zkv.values.keys import utf8_length
 from zkv.values.models.state import PRIVATE
 from zkv.values.subclasses import BASE_FORMS, loses_hash
+from zkv.values.unsupported import unsupported
 from zkv.values.whole import COMPARED, OnAttributes, encode_whole, omit_attributes
-
-with on_first_use():
-    from zkv.values.unsupported import unsupported
 
 if TYPE_CHECKING:
     from zkv.codecs import Codec
@@ -124,11 +121,15 @@ class Typed:
             return value
         if value is None:
             return NONE
-        form = FORMS[kind] or (BASE_FORMS[kind] if self._codec is None else None)
+        form = FORMS[kind]
+        if form is None and self._codec is None:  # a codec would be offered the subclass first
+            form = BASE_FORMS[kind]
         try:
             if form is not None and form.columns is not None:
                 extension = ExtType(CODE_PACKED, self._pack(value))
-            elif type(extension := self._pack_default(value)) is not ExtType:
+            else:
+                extension = self._pack_default(value)
+            if type(extension) is not ExtType:
                 # This is the base value of a subclass. For a tuple or a set, it is a list that begins with a marker.
                 if type(extension) not in (list, dict):
                     return self.encode(extension, limit_bytes)
@@ -168,9 +169,13 @@ class Typed:
         if IGNORED_FIELDS and self._stores and type(value) in IGNORED_FIELDS:
             warn_of_erasure(type(value))
         form = FORMS[type(value)]
-        if form is None or (packed := form.pack(value)) is None:
+        if form is None:
             return self._pack_other(value)
-        if form.attributes is not None and (found := form.attributes(value)):
+        packed = form.pack(value)
+        if packed is None:
+            return self._pack_other(value)
+        found = None if form.attributes is None else form.attributes(value)
+        if found:
             return self._on_attributes(value, found, packed)
         return packed
 
@@ -187,11 +192,13 @@ class Typed:
         form = BASE_FORMS[type(value)]
         if codec_error is not None and loses_hash(type(value)):
             form = None  # it may be a dict key, which `_check_nested` checks only without a codec
-        if form is None or (packed := form.pack(value)) is None:
+        packed = None if form is None else form.pack(value)
+        if form is None or packed is None:
             raise codec_error or unsupported(value)
         if form.columns is not None and codec_error is not None:
             self._check_nested(value, as_base=True)  # the first check left this container to the codec
-        if form.attributes is not None and (found := form.attributes(value)):
+        found = None if form.attributes is None else form.attributes(value)
+        if found:
             return self._on_attributes(value, found, packed)
         return packed
 
@@ -215,7 +222,9 @@ class Typed:
                         kind = type(item)
                         if kind in _PLAIN_OR_NIL:
                             continue
-                        form = FORMS[kind] or (BASE_FORMS[kind] if as_base else None)
+                        form = FORMS[kind]
+                        if form is None and as_base:
+                            form = BASE_FORMS[kind]
                         if form is None and (self._codec is None or kind in NATIVE):
                             raise unsupported(item, container, value)
                         if form is not None and form.columns is not None:
@@ -251,7 +260,8 @@ class Typed:
     def decode_column(self, wires: Sequence[Any], default: Any = None) -> list[Any]:
         """Apply `decode` to each value. A list of plain values is returned unchanged."""
         kinds = types_in(wires)
-        if kinds <= (_PLAIN_OR_NIL if default is None else _PLAIN):
+        unchanged_kinds = _PLAIN_OR_NIL if default is None else _PLAIN
+        if kinds <= unchanged_kinds:
             return wires if type(wires) is list else list(wires)
         return [self.decode(wire, default) for wire in wires]
 
@@ -363,7 +373,9 @@ def _check_hashable(keys: list[Any]) -> None:
 
 
 def _from_array(items: list[Any]) -> Any:
-    return items[0].make(items[1:]) if items and type(items[0]) is _Marker else items
+    if items and type(items[0]) is _Marker:
+        return items[0].make(items[1:])
+    return items
 
 
 def _plain_column_fits(values: Sequence[Any], kinds: set[type], limit_bytes: int) -> bool:

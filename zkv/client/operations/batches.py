@@ -6,12 +6,15 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from zkv._startup import on_first_use
 from zkv.client.arguments import check_atomic_options, checked_key, checked_keys, checked_ttl_ms, read_op
+from zkv.client.contention.shared import SharedState
 from zkv.client.namespaces import stored_key
 from zkv.client.operations.keys import KeyOperations
+from zkv.client.ping import ping_steps
 from zkv.client.plans import FetchMap, Many, One, Plan, Procedure, Step, operation
 from zkv.client.results import AckLevel, DeleteResult, Key, PutResult, ReadMode
+from zkv.client.transactions.coordinator import execute_atomically
+from zkv.client.transactions.view import read_atomically
 from zkv.client.translate import call_error, error_of, rejection_of
 from zkv.core import operations
 from zkv.core.client.calls import Call
@@ -20,12 +23,6 @@ from zkv.core.durations import Duration
 from zkv.core.shardmap import ShardMap, shard_of
 from zkv.errors import UsageError, ZkvError
 from zkv.values import Encoding
-
-with on_first_use():
-    from zkv.client.contention.shared import SharedState
-    from zkv.client.ping import ping_steps
-    from zkv.client.transactions.coordinator import execute_atomically
-    from zkv.client.transactions.view import read_atomically
 
 if TYPE_CHECKING:
     from zkv.client import signatures
@@ -125,12 +122,15 @@ class Operations(KeyOperations):
             return self._insert_failures(call, decoded(call.columns()[1]))
 
         def read_together(limit_ms: float) -> Generator[Step, Any, list[Any]]:
-            return decoded((yield from read_atomically(self, checked, limit_ms)))
+            values = yield from read_atomically(self, checked, limit_ms)
+            return decoded(values)
 
         if atomic:
-            check_atomic_options(read=None if read == "cached" else read)
+            if read != "cached":  # that mode is allowed, although an atomic read never uses the cache
+                check_atomic_options(read=read)
             return _or_errors(read_together(self._timeout_ms(timeout_s)), len(checked), return_exceptions)
-        return Many(self._read if read is None else read_op(read), checked, finish, timeout_s=timeout_s)
+        op = self._read if read is None else read_op(read)
+        return Many(op, checked, finish, timeout_s=timeout_s)
 
     @cast("signatures.Mdelete", operation)
     def mdelete(
@@ -267,7 +267,8 @@ class _Names(dict[int, str]):
         self._shard_map = shard_map
 
     def __missing__(self, boot: int) -> str:
-        return self.setdefault(boot, self._shard_map.name_of(boot) if boot else "")
+        name = self._shard_map.name_of(boot) if boot else ""
+        return self.setdefault(boot, name)
 
 
 def _server_names(sources: Sequence[int], shard_map: ShardMap) -> Sequence[str]:

@@ -11,11 +11,11 @@ from collections.abc import Generator, Iterable, Sequence
 from math import inf
 from typing import Any, cast
 
-from zkv._startup import on_first_use
 from zkv.client.arguments import checked_key, checked_version
 from zkv.client.collections.calls import CollectionCalls, result_of
 from zkv.client.plans import FullClient, Many, One, Step, operation
 from zkv.client.polling.interests import Change, Item
+from zkv.client.polling.missing_key import MissingKeyWatch
 from zkv.client.recipes.waits import checked_wait_s
 from zkv.client.results import Key, StoredKey
 from zkv.client.translate import call_error, live_version
@@ -27,9 +27,6 @@ from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError
 from zkv.runtime.clock import now_s
 from zkv.values.codes import short
-
-with on_first_use():
-    from zkv.client.polling.missing_key import MissingKeyWatch
 
 
 class FirstOperations(CollectionCalls):
@@ -57,7 +54,8 @@ class FirstOperations(CollectionCalls):
         handles = []
         calls = []
         for source in collections:
-            handle, *after = source if type(source) is tuple and len(source) == 2 else (source,)
+            has_id = type(source) is tuple and len(source) == 2  # (stream, id)
+            handle, *after = source if has_id else (source,)
             if getattr(handle, "_owner", None) is not self or not hasattr(handle, "_item_call_steps"):
                 raise UsageError(f"cannot wait for {short(handle)}: it is no collection of this client")
             handles.append(handle)
@@ -106,7 +104,8 @@ class FirstOperations(CollectionCalls):
             return expected is not None and not operations.matches_version(current, exists or None, expected)
 
         if now_s() >= until_s:
-            return is_unexpected(*(yield read))
+            exists, current = yield read
+            return is_unexpected(exists, current)
         if expected:  # the key probably exists, and then needs no watch
             exists, current = yield read
             if is_unexpected(exists, current):
@@ -119,7 +118,9 @@ class FirstOperations(CollectionCalls):
         if is_unexpected(exists, current):
             return True
         if exists:
-            return current > watch.token or (yield from self._loses_version_steps(checked, current, until_s))
+            if current > watch.token:  # it has been written since the start of the watch
+                return True
+            return (yield from self._loses_version_steps(checked, current, until_s))
         return (yield from watch.is_written_steps(until_s))
 
     def _loses_version_steps(self, key: StoredKey, version: int, until_s: float) -> Generator[Step, Any, bool]:
@@ -128,7 +129,8 @@ class FirstOperations(CollectionCalls):
             (change,) = yield from self._wait_for([Change(key, version)], left_s)
             if change is None and now_s() >= until_s:
                 break
-            if (yield One(operations.EXISTS, key, live_version)) != version:
+            current = yield One(operations.EXISTS, key, live_version)
+            if current != version:
                 return True
         return False
 

@@ -6,18 +6,15 @@ from collections.abc import Callable, Generator
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any, cast
 
-from zkv._startup import on_first_use
 from zkv.client.arguments import ack_level, checked_key, checked_ttl_ms
+from zkv.client.contention.shared import SharedState
 from zkv.client.plans import Procedure, Step, operation
+from zkv.client.recipes.update_attempts import UpdateAttempts
 from zkv.client.results import AckLevel, Key
 from zkv.core.durations import Duration
 from zkv.errors import UsageError
 from zkv.values import Encoding
 from zkv.values.codes import short
-
-with on_first_use():
-    from zkv.client.contention.shared import SharedState
-    from zkv.client.recipes.update_attempts import UpdateAttempts
 
 if TYPE_CHECKING:
     from zkv.client import signatures
@@ -71,7 +68,8 @@ class UpdateOperations:
         level = self._ack if ack is None else ack_level(ack)
 
         def compute(stored: Any) -> tuple[Any, Any]:
-            value = function(_copy_default(default) if stored is None else self._codec.decode(stored))
+            old = _copy_default(default) if stored is None else self._codec.decode(stored)
+            value = function(old)
             return value, self._codec.encode(value)
 
         def steps() -> Generator[Step, Any, Any]:

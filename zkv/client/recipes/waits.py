@@ -7,10 +7,10 @@ from contextlib import suppress
 from itertools import compress
 from typing import Any, Final, cast
 
-from zkv._startup import on_first_use
 from zkv.client.arguments import checked_keys
 from zkv.client.namespaces import user_key
 from zkv.client.plans import FetchMap, FullClient, Many, Step, operation
+from zkv.client.polling.key_watch import FailingKeyWatch, divide_keys
 from zkv.client.results import Key, StoredKey
 from zkv.client.translate import call_error
 from zkv.core import operations
@@ -19,9 +19,6 @@ from zkv.core.durations import Duration, seconds
 from zkv.core.shardmap import ShardMap
 from zkv.errors import TimedOut, Unavailable, UsageError, WatchLost, ZkvError
 from zkv.runtime.clock import now_s
-
-with on_first_use():
-    from zkv.client.polling.key_watch import FailingKeyWatch, divide_keys
 
 LEAST_CHECK_S: Final = 0.5
 """A request gets at least this timeout, even if the wait has less time left."""
@@ -62,7 +59,10 @@ class WaitOperations:
         has_checked = False
         while missing and now_s() < until_s:
             with suppress(TimedOut, WatchLost):
-                yield from (self._watch_steps if has_checked else self._check_steps)(missing, until_s)
+                if has_checked:
+                    yield from self._watch_steps(missing, until_s)
+                else:
+                    yield from self._check_steps(missing, until_s)
             has_checked = True
         try:
             if missing:
@@ -71,7 +71,9 @@ class WaitOperations:
             name_whole_wait(error, "could not check the keys", limit_s)
             raise
         if missing:
-            names = ", ".join(repr(user_key(key)) for key in list(missing)[:3]) + (", …" if len(missing) > 3 else "")
+            names = ", ".join(repr(user_key(key)) for key in list(missing)[:3])
+            if len(missing) > 3:
+                names += ", …"
             what = f"{len(missing)} keys do" if len(missing) > 1 else "1 key does"
             raise TimedOut(f"{what} not exist after {limit_s:g} s: {names}", outcome_unknown=False)
 
