@@ -17,6 +17,8 @@
     namespaces      adds the namespace prefix to keys, and strips it from replies
     pipelines       queues operations and sends them together
     scan            iterates over and counts the keys with a prefix
+    scan_pages      requests and parses the pages of a scan
+    key_listing     reads the pages of `keys_page`, whose cursors any client can continue
     flush           deletes the keys with a prefix
     ranges          reads tuple keys in order
     ping            checks whether the cluster can serve a client

@@ -20,7 +20,8 @@ from zkv.client.current_map import only_in, with_map
 from zkv.client.namespaces import only_shard, stored_key
 from zkv.client.plans import ClientIdentity, FetchMap, Many, Procedure, Step, operation
 from zkv.client.results import Key, StoredKey
-from zkv.client.scan import ALL_PREFIXES, Scan, ShardPage, by_primary
+from zkv.client.scan import ALL_PREFIXES, Scan
+from zkv.client.scan_pages import ShardPage, by_primary
 from zkv.client.translate import call_error
 from zkv.core import operations
 from zkv.core.client.calls import UNSUPPORTED, Call
@@ -139,7 +140,7 @@ class Flush(Scan):
         self._cluster = shard_map.cluster
         self._shards = len(shard_map.shards)
         for prefix in (self.prefix, *self._later):
-            only = only_shard(None if self.stored else client.namespace, prefix, self._shards)
+            only = only_shard(self._namespace_of(client), prefix, self._shards)
             self._shards_of_prefix[prefix] = range(self._shards) if only is None else [only]
         if (yield from self._read_positions(client, operations.BEGIN_FLUSH, self._number)):
             self._op = operations.DELETE_IF_OLD
@@ -181,7 +182,8 @@ class Flush(Scan):
         def count(call: Call, _: ShardMap) -> int:
             if call.failures:
                 raise call_error(call, client.manager)
-            return sum(status == wire.OK for status in call.columns()[2])
+            _versions, _values, statuses, _sources = call.columns()
+            return statuses.count(wire.OK)
 
         deleted = 0
         while not self.done:
@@ -199,11 +201,16 @@ class Flush(Scan):
         """
         by_node: dict[str, dict[StoredKey, int]] = {}
         for page in (yield from self.steps(client)):
-            if page.keys and (found := self._to_delete(page, None if self.stored else client.namespace)):
+            if not page.keys:
+                continue
+            found = self._to_delete(page, self._namespace_of(client))
+            if found:
                 by_node.setdefault(page.server, {}).update(found)
         batches = list(by_node.values())
         are_busy = not self.done and all(len(batch) <= BUSY_NODE_KEYS for batch in batches)
-        return batches if are_busy or not batches else [dict(chain.from_iterable(map(dict.items, batches)))]
+        if are_busy or not batches:
+            return batches
+        return [dict(chain.from_iterable(map(dict.items, batches)))]
 
     def _to_delete(self, page: ShardPage, namespace: str | None) -> dict[StoredKey, int]:
         """Return the stored keys of a page that may be old, with the operands of their deletes."""
@@ -226,7 +233,8 @@ class Flush(Scan):
         """Return the plan that deletes the old keys of a batch. The others get the status UNMET or CONFLICT."""
 
         def count_undecided(call: Call, shard_map: ShardMap) -> T:
-            self.undecided += call.columns()[2].count(wire.CONFLICT)
+            _, _, statuses, _ = call.columns()
+            self.undecided += statuses.count(wire.CONFLICT)
             return finish(call, shard_map)
 
         operands = None if self._op == operations.DELETE else list(batch.values())

@@ -29,7 +29,8 @@ from zkv.client.pipelines import AsyncPipeline
 from zkv.client.plans import FetchMap, One, Procedure
 from zkv.client.polling.interests import Item, wait_in_task
 from zkv.client.results import Key, StoredKey
-from zkv.client.scan import Scan, ShardPage
+from zkv.client.scan import Scan
+from zkv.client.scan_pages import ShardPage
 from zkv.client.streams.copies import GroupPart, read_stream, writing_calls
 from zkv.client.streams.copies import Item as CopiedItem
 from zkv.client.transactions.arguments import BoundFunction
@@ -307,8 +308,11 @@ class VerbCaller:
     def call(self, verb: str, *arguments: Any, is_separate: bool = False) -> Procedure[Any]:
         """Call a verb. After a write, a failure leaves the command's outcome unknown, unless the call `is_separate`."""
         steps = self._collection._call(verb, *arguments)
-        result = yield from self._collection._continuing(steps) if self._has_written and not is_separate else steps
-        self._has_written |= VERBS[verb].effect != READS
+        if self._has_written and not is_separate:
+            steps = self._collection._continuing(steps)
+        result = yield from steps
+        if VERBS[verb].effect != READS:
+            self._has_written = True
         return result
 
     def parts(self, ids: Sequence[bytes]) -> Iterable[Sequence[bytes]]:

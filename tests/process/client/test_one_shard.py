@@ -7,7 +7,7 @@ from kombu import Connection
 
 from tests.process.support import STEADY, WAIT_S, cluster_of_module, succeed
 from zkv import AccessDenied, Client, LocalCluster, TimedOut
-from zkv.client import scan
+from zkv.client import key_listing
 from zkv.client.recipes.queues.listing import list_queues
 from zkv.core import operations
 from zkv.core.client.routing import Router
@@ -47,10 +47,10 @@ def asked(shop, monkeypatch):
 
 
 def test_pages_of_keys_continue_one_scan_and_repeat_no_key(shop, monkeypatch):
-    monkeypatch.setattr(scan, "LARGE_SHARD_KEYS", 1)
-    monkeypatch.setattr(scan, "SHARD_PLACES", 128)  # so that cursors go far back
-    ids, page_plan = set(), scan.page_plan
-    monkeypatch.setattr(scan, "page_plan", lambda *arguments: ids.add(arguments[4]) or page_plan(*arguments))
+    monkeypatch.setattr(key_listing, "LARGE_SHARD_KEYS", 1)
+    monkeypatch.setattr(key_listing, "SHARD_PLACES", 128)  # so that cursors go far back
+    ids, page_plan = set(), key_listing.page_plan
+    monkeypatch.setattr(key_listing, "page_plan", lambda *arguments: ids.add(arguments[4]) or page_plan(*arguments))
     shop.mput(items := {f"key{number}": number for number in range(5000)})
     listed, cursor = shop.keys_page(limit=10)
     while cursor:
@@ -62,7 +62,7 @@ def test_pages_of_keys_continue_one_scan_and_repeat_no_key(shop, monkeypatch):
 
 
 def test_listing_returns_empty_pages_while_the_node_sorts(shop, monkeypatch):
-    monkeypatch.setattr(scan, "MAX_EMPTY_REQUESTS", 1)
+    monkeypatch.setattr(key_listing, "MAX_EMPTY_REQUESTS", 1)
     shop.mput(items := {f"key{number}": number for number in range(5000)})
     listed, cursor = shop.keys_page()
     assert (listed, bool(cursor)) == ([], True)
@@ -76,7 +76,7 @@ def test_listing_returns_empty_pages_while_the_node_sorts(shop, monkeypatch):
 def test_evenly_spaced_cursors_lead_to_different_keys(shop):
     """RANDOMKEY begins at a random cursor, and must be able to reach every key."""
     shop.mput({f"key{number}": number for number in range(200)})
-    pages = [shop.keys_page(cursor=quarter * 2**scan.CURSOR_BITS // 4) for quarter in range(4)]
+    pages = [shop.keys_page(cursor=quarter * 2**key_listing.CURSOR_BITS // 4) for quarter in range(4)]
     assert [round(len(keys) / 50) for keys, _ in pages] == [4, 3, 2, 1]
 
 
