@@ -66,9 +66,11 @@ def keep_sources(parts: tuple[str, ...]) -> None:
         with suppress(OSError):  # an application that is packed into one file has no folders
             for entry in os.listdir(folder):
                 stem, _, suffix = entry.partition(".")
-                if stem == "__pycache__" or (package == "zkv" and stem not in parts):
+                is_other_part = package == "zkv" and stem not in parts
+                if stem == "__pycache__" or is_other_part:
                     continue
-                name, path = f"{package}.{stem}".removesuffix(".__init__"), f"{folder}/{entry}"
+                name = f"{package}.{stem}".removesuffix(".__init__")
+                path = f"{folder}/{entry}"
                 if not suffix and package != _NODE:
                     folders.append((name, path))
                 elif suffix == "py" and name not in sys.modules and name not in _sources:

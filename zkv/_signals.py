@@ -25,7 +25,8 @@ def is_from_handler(error: BaseException, signals: Container[int] = _ALL_SIGNALS
     miss one that is wrapped, or that has uninstalled itself.
     """
     caller = error.__traceback__
-    while caller is not None and (callee := caller.tb_next) is not None:
+    while caller is not None and caller.tb_next is not None:
+        callee = caller.tb_next
         values = chain.from_iterable(
             value[-2:] if type(value) is tuple else (value,) for value in callee.tb_frame.f_locals.values()
         )

@@ -104,10 +104,15 @@ class ZkvError(Exception):
         self.tries = tries
 
     def __str__(self) -> str:
-        where = [] if self.shard is None else [f"shard {self.shard}"]
-        where += [] if self.endpoint is None or self.shard is None else [self.endpoint]
-        where += [] if not self.tries else [f"{self.tries} attempts" if self.tries > 1 else "1 attempt"]
-        return super().__str__() + (f" ({', '.join(where)})" if where else "")
+        where = []
+        if self.shard is not None:
+            where.append(f"shard {self.shard}")
+            if self.endpoint is not None:
+                where.append(self.endpoint)
+        if self.tries:
+            where.append(f"{self.tries} attempts" if self.tries > 1 else "1 attempt")
+        message = super().__str__()
+        return f"{message} ({', '.join(where)})" if where else message
 
     def __reduce__(self) -> tuple[object, ...]:
         # By default, only an exception's positional arguments are pickled. An exception from a worker process would

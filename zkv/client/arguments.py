@@ -28,6 +28,7 @@ READ_OPS: Final = {
     "stale": operations.GET_STALE,
     "cached": operations.CACHED_GET,
 }
+_SEVERAL_CONDITIONS: Final = "pass at most one of if_absent, if_present and if_version"
 _KEEPING_TTL: Final = {
     operations.PUT: operations.PUT_VALUE,
     operations.PUT_IF_ABSENT: operations.PUT_IF_ABSENT,
@@ -61,8 +62,10 @@ def check_atomic_options(*, read: str | None = None, ack: str | None = None) -> 
 
 def checked_key(key: Key) -> StoredKey:
     """Return `key` as a plain str or bytes, packed if it is a tuple. Raise UsageError if it is invalid or reserved."""
-    if type(key) is str and key.isascii() and len(key) <= MAX_KEY_BYTES and key >= "\1":
-        return key
+    if type(key) is str and key.isascii():  # the common case, in which a character is one byte
+        is_unreserved = key >= "\1"  # a reserved key begins with NUL
+        if is_unreserved and len(key) <= MAX_KEY_BYTES:
+            return key
     if isinstance(key, tuple):
         return _packed(key)
     if type(key) is QualifiedKey:
@@ -88,16 +91,15 @@ def checked_keys(keys: Sequence[Key]) -> Sequence[StoredKey]:
     if kinds == {tuple}:
         return list(map(checked_key, copied))
     try:
-        checked: Sequence[StoredKey] | None = check_keys(copied)
+        checked: Sequence[StoredKey] = check_keys(copied)
     except UsageError:
         if isinstance(keys, tuple) and any(isinstance(key, int | float) for key in keys):
             raise UsageError(f"keys must be a sequence of keys, not a single key: write [{short(keys)}]") from None
-        checked = None
-    if checked is None:
-        return list(map(checked_key, copied))
-    for key in checked:
-        _reject_reserved(key)
-    return checked
+    else:
+        for key in checked:
+            _reject_reserved(key)
+        return checked
+    return list(map(checked_key, copied))  # some key is a tuple, or is invalid
 
 
 def _packed(key: TupleKey) -> bytes:
@@ -135,7 +137,7 @@ def warn_if_pattern(prefix: StoredKey) -> None:
     level = 2
     while frame.f_back is not None and frame.f_globals["__name__"].startswith("zkv."):
         frame = frame.f_back
-        level = level + 1
+        level += 1
     start = before if isinstance(prefix, str) else before.encode("latin-1")
     warnings.warn(
         (
@@ -158,11 +160,11 @@ def checked_ttl_ms(ttl_s: Duration | None, *, required: bool = False) -> int:
         return 0
     ttl_s = seconds(ttl_s)
     if not isinstance(ttl_s, int | float) or isinstance(ttl_s, bool) or not 0.001 <= ttl_s <= TTL_LIMIT_S:
-        raise UsageError(
-            f"ttl_s must be a number of seconds from 0.001 to {TTL_LIMIT_S}, not {ttl_s!r}; "
-            + ("use persist() to remove the expiry" if required else "omit it for a key that does not expire")
-        )
-    return ttls.FIXED + ttl_s.cluster_ms if type(ttl_s) is FixedTtl else round(1000 * ttl_s)
+        advice = "use persist() to remove the expiry" if required else "omit it for a key that does not expire"
+        raise UsageError(f"ttl_s must be a number of seconds from 0.001 to {TTL_LIMIT_S}, not {ttl_s!r}; {advice}")
+    if type(ttl_s) is FixedTtl:
+        return ttls.FIXED + ttl_s.cluster_ms
+    return round(1000 * ttl_s)
 
 
 def checked_version(version: Any) -> int:
@@ -181,14 +183,18 @@ def checked_integer(by: Any) -> int:
 
 def put_condition(if_absent: bool, if_present: bool, if_version: int | None) -> tuple[int, int | None]:
     """Return the operation code and the operand of a put. Raise UsageError if more than one condition is given."""
-    given = bool(if_absent) + bool(if_present) + (if_version is not None)
-    if given > 1:
-        raise UsageError("pass at most one of if_absent, if_present and if_version")
+    has_version = if_version is not None
     if if_absent:
+        if if_present or has_version:
+            raise UsageError(_SEVERAL_CONDITIONS)
         return operations.PUT_IF_ABSENT, None
     if if_present:
+        if has_version:
+            raise UsageError(_SEVERAL_CONDITIONS)
         return operations.PUT_IF_PRESENT, None
-    return (operations.PUT, None) if if_version is None else (operations.PUT_IF_VERSION, checked_version(if_version))
+    if has_version:
+        return operations.PUT_IF_VERSION, checked_version(if_version)
+    return operations.PUT, None
 
 
 def keeping_ttl(put_op: int, ttl_s: Duration | None) -> int:

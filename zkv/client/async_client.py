@@ -492,7 +492,7 @@ class AsyncClient(
 
     async def _wait_shared(self, plan: Many[Any]) -> Any:
         connection = self._get_wait_connection()
-        (sent, call) = self._waiting_call(plan)
+        sent, call = self._waiting_call(plan)
         try:
             await connection.perform(call, self._handle)
         except ConnectionRetired:
@@ -502,8 +502,10 @@ class AsyncClient(
     async def _run(self, plan: Any) -> Any:
         """Run a plan and return its result."""
         kind = type(plan)
-        if kind is FetchMap and (known := self._get_connection().fresh_map) is not None:
-            return known
+        if kind is FetchMap:
+            known = self._get_connection().fresh_map
+            if known is not None:
+                return known
         if kind is Many and plan.ack == wire.SHARED_WAIT:
             return await self._wait_shared(plan)
         if kind is One or kind is Many or kind is FetchMap:
@@ -512,7 +514,8 @@ class AsyncClient(
             while True:
                 connection = self._connection
                 # A connection that is gathering operations has been checked in this turn of the loop.
-                if connection is None or not connection.gathering or connection.failed or self._handle.closed:
+                is_checked = connection is not None and connection.gathering and not connection.failed
+                if connection is None or not is_checked or self._handle.closed:
                     connection = self._get_connection()  # first, because it may take the namespace from ZKV_MANAGER
                 if ENCODED.has_attributes and kind is not FetchMap:
                     fit_without_waiting(plan, connection.core)
@@ -538,9 +541,11 @@ class AsyncClient(
                         raise
         if kind is Invoke:
             result = plan.function()
-            return await result if inspect.isawaitable(result) else result
+            if inspect.isawaitable(result):
+                return await result
+            return result
         if kind is Protected:
-            undo = plan.undo and (lambda result: self._run(plan.undo(result)))
+            undo = None if plan.undo is None else (lambda result: self._run(plan.undo(result)))
             return await self._cleanups.protect(self._run(plan.steps), undo)
         if kind is Pause:
             return await timers.sleep(plan.seconds)
@@ -552,7 +557,7 @@ class AsyncClient(
         if kind is WaitAny:
             return await self._wait_any(plan)
         if kind is Begin:
-            return self._get_wait_connection().begin(self._waiting_call(plan.plan)[1], self._handle)
+            return self._begin_wait(plan)
         if kind is Cancel:
             for pending in plan.pending:
                 pending.connection.give_up((pending,))
@@ -604,6 +609,11 @@ class AsyncClient(
             timer.cancel()
         if handle.closed:
             raise ClosedError("the client was closed during this call")
+
+    def _begin_wait(self, step: Begin) -> Any:
+        connection = self._get_wait_connection()
+        _, call = self._waiting_call(step.plan)
+        return connection.begin(call, self._handle)
 
     async def _wait_any(self, plan: WaitAny) -> ShardMap:
         connection = self._get_wait_connection()

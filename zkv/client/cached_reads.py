@@ -64,7 +64,9 @@ def bind_cached_reads(front_end: type) -> None:
 
 def _run_read(client: CachingClient, plan: Any) -> Any:
     is_cached = type(plan) in (One, Many) and plan.op in operations.CACHED_READS
-    return client._run(_read_through_cache(client, plan) if is_cached else plan)
+    if is_cached:
+        return client._run(_read_through_cache(client, plan))
+    return client._run(plan)
 
 
 def _read_through_cache(client: CachingClient, plan: Any) -> Procedure[Any]:
@@ -82,7 +84,9 @@ def _read_through_cache(client: CachingClient, plan: Any) -> Procedure[Any]:
     else:
         with client._reporting(Call(plan.op, [*compress(keys, found)], None, started_ms, started_ms), HIT_LABEL):
             outcome = _apply_hits(plan, found, client._connection.map)
-    return outcome if all(found) else (yield outcome)
+    if all(found):
+        return outcome
+    return (yield outcome)  # the plan for the keys that were not found
 
 
 def _find_all(client: CachingClient, keys: Sequence[StoredKey]) -> Sequence[OpResult | None]:
@@ -101,7 +105,7 @@ def _apply_hits(plan: Any, found: Sequence[Any], shard_map: ShardMap) -> Any:
         return plan.finish(OpResult(status, version, value is not None, source), shard_map)
     if type(plan) is One:
         return plan.finish(found[0], shard_map)
-    values = [hit and hit.value for hit in found]
+    values = [None if hit is None else hit.value for hit in found]
     if all(found):
         return plan.finish(_finished_call(plan, values), shard_map)
     return _plan_of_misses(plan, values, [at for at, hit in enumerate(found) if hit is None])
@@ -146,7 +150,8 @@ def _make_get(general: _Method, make_plan: _Method, is_awaiting: bool) -> _Metho
             if connection.must_yield():
                 await _yield_to_loop()
             cache = self._usable_cache()
-            if cache is not None and (hit := cache.find(stored, now_ms())) is not None:
+            hit = None if cache is None else cache.find(stored, now_ms())
+            if hit is not None:
                 return self._codec.decode(hit.value, default)
         return await self._run(make_plan(self, key, default, read="cached"))
 
@@ -162,7 +167,8 @@ def _make_get(general: _Method, make_plan: _Method, is_awaiting: bool) -> _Metho
     ) -> Any:
         if unknown:
             return general(self, key, default, **unknown)  # it raises a TypeError that lists the valid arguments
-        if (self._read_name if read is None else read) == "cached":
+        mode = self._read_name if read is None else read
+        if mode == "cached":
             if timeout_s is not None or self._on_call is not None:
                 return general(self, key, default, read=read, timeout_s=timeout_s)
             if is_awaiting:

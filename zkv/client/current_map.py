@@ -36,7 +36,10 @@ def with_map(steps_for: Callable[[ShardMap], Procedure[T]], timeout_s: Duration 
     try:
         return (yield from _all_in(shard_map.cluster, steps_for(shard_map)))
     except ZkvError as error:
-        if not may_be_misrouted(error) or (current := (yield FetchMap(timeout_s))).cluster == shard_map.cluster:
+        if not may_be_misrouted(error):
+            raise
+        current = yield FetchMap(timeout_s)
+        if current.cluster == shard_map.cluster:
             raise
     return (yield from _all_in(current.cluster, steps_for(current)))
 
@@ -48,7 +51,9 @@ def _all_in(cluster: int, steps: Procedure[T]) -> Procedure[T]:
             step = next(steps)
             while True:
                 try:
-                    outcome = yield only_in(cluster, step) if isinstance(step, Many) else step
+                    if isinstance(step, Many):
+                        step = only_in(cluster, step)
+                    outcome = yield step
                 except Exception as error:  # noqa: BLE001 - the procedure may handle it
                     step = steps.throw(error)
                 else:

@@ -85,7 +85,7 @@ def oldest_tokens_plan(manager: str, shards: Sequence[int]) -> Many[list[int]]:
         if call.failures:
             raise call_error(call, manager)
         versions, _values, statuses, _sources = call.columns()
-        return [version * (status == wire.GONE) for version, status in zip(versions, statuses, strict=True)]
+        return [version if status == wire.GONE else 0 for version, status in zip(versions, statuses, strict=True)]
 
     plan = watch_plan(["\0"] * len(shards), [0] * len(shards), shards, finish, None)
     plan.ack = wire.WATCH_NO_WAIT
@@ -102,7 +102,7 @@ def events_of(value: Any, prefix: StoredKey = "") -> Sequence[tuple[int, int, St
         versions = wire.unpack_u64(packed)
         if not set(kinds) <= KINDS.keys() or any(late <= early for early, late in pairwise(versions)):
             raise ProtocolError("invalid watch reply: events are out of order or of an unknown kind")
-        keys, *columns = strip_namespace(prefix, keys, versions, kinds, with_headers(list(values)))
-        return list(zip(columns[0], columns[1], keys, columns[2], strict=True))
+        keys, versions, kinds, values = strip_namespace(prefix, keys, versions, kinds, with_headers(list(values)))
+        return list(zip(versions, kinds, keys, values, strict=True))
     except (TypeError, ValueError, AttributeError, IndexError) as error:
         raise ProtocolError(f"invalid watch reply: {error}") from error

@@ -60,7 +60,10 @@ class Expiry:
     async def apply(self, tx: AsyncTransaction, key: Key) -> None:
         """Set the expiry of a key, or delete the key if the time had passed from the start."""
         ttl_s = await self.ttl_s(tx, key)
-        await (tx.touch(key, ttl_s) if ttl_s > 0 else tx.delete(key))
+        if ttl_s > 0:
+            await tx.touch(key, ttl_s)
+        else:
+            await tx.delete(key)
 
     def left_s(self) -> float:
         """Return how long a key would live that is written now."""
@@ -75,7 +78,9 @@ class DateReader:
 
     def known_offset_ms(self, client: AsyncClient) -> int | None:
         """Return what `date_of` needs, or None if a transaction must call `read` instead."""
-        return _known_offset_ms(client, self._origin_ms) if client._knows_feature(features.GATEWAY_CALLS_2) else None
+        if not client._knows_feature(features.GATEWAY_CALLS_2):
+            return None
+        return _known_offset_ms(client, self._origin_ms)
 
     async def read(self, tx: AsyncTransaction, key: Key) -> float | None:
         """Return the date in milliseconds, `math.inf` if the key has no expiry, or None if it does not exist."""
@@ -102,7 +107,9 @@ async def copy_expiry(tx: AsyncTransaction, source: Key, target: Key, now_ms: Ca
         expires_ms = await tx._expires_ms(source)
         if expires_ms != operations.NO_EXPIRY:
             await tx.touch(target, _fixed_ttl(SHORTEST_TTL_S, expires_ms or 0))  # without one, it has just expired
-    elif (left_s := await tx.ttl(source)) != inf:
+        return
+    left_s = await tx.ttl(source)
+    if left_s != inf:
         left_s = left_s or SHORTEST_TTL_S
         await Expiry(left_s, now_ms() + round(1000 * left_s)).apply(tx, target)
 

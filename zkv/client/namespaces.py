@@ -65,7 +65,9 @@ def in_namespace(namespace: str, plan: Any) -> Any:
     prefix = prefix_of(namespace)
     if type(plan) is One:
         return plan if is_internal(plan.key) else _prefix_single(prefix, plan)
-    return _prefix_many(prefix, plan) if type(plan) is Many and not plan.stored else plan
+    if type(plan) is Many and not plan.stored:
+        return _prefix_many(prefix, plan)
+    return plan
 
 
 def strip_namespace(prefix: StoredKey, keys: Sequence[Any], *columns: Sequence[Any]) -> list[Any]:
@@ -85,7 +87,8 @@ def strip_namespace(prefix: StoredKey, keys: Sequence[Any], *columns: Sequence[A
     if hidden:
         indexes = [index for index, key in enumerate(keys) if not key.startswith(hidden)]
         if len(indexes) < len(keys):
-            return [column and [column[index] for index in indexes] for column in (keys, *columns)]
+            # A column that was not requested is empty.
+            return [[column[index] for index in indexes] if column else column for column in (keys, *columns)]
     return [keys, *columns]
 
 
@@ -142,7 +145,9 @@ def _with_prefix(prefix: str, key: StoredKey) -> StoredKey:
     if type(key) is QualifiedKey:
         return bytes(key)
     # No single prefix selects the tuple keys of one namespace, so a watch of all tuple keys filters its events.
-    return key if key == TUPLE_PREFIX or is_internal(key) else with_partition_prefix(key, prefix.encode())
+    if key == TUPLE_PREFIX or is_internal(key):
+        return key
+    return with_partition_prefix(key, prefix.encode())
 
 
 def _check_length(prefix: str, key: StoredKey) -> None:

@@ -137,7 +137,8 @@ class ClientBase:
                 location = location._replace(timeout_s=default.timeout_s)
         if timeout_s is DEFAULT_TIMEOUT_S and location.timeout_s is not None:
             timeout_s = location.timeout_s
-        secret = location.secret if secret is None else secret
+        if secret is None:
+            secret = location.secret
         self._given_secret = secret if secret is None or isinstance(secret, SecretText) else checked_secret(secret)
         self._secret: SecretSource = self._given_secret or ""
         self.timeout_s = checked_timeout(timeout_s)
@@ -184,7 +185,9 @@ class ClientBase:
 
     def _is_user(self) -> bool:
         """Return whether the client connects as a user, which may not scan all namespaces at once."""
-        secret = find_secret(self.manager) if self._given_secret is None and not self._secret else self._secret
+        secret = self._secret
+        if self._given_secret is None and not secret:
+            secret = find_secret(self.manager)
         return bool(secret and read_secrets(secret)[0].user)
 
     def _is_usable(self, connection: BaseConnection) -> bool:
@@ -237,7 +240,10 @@ class ClientBase:
 
     def _seed_for_waits(self, main: BaseConnection) -> ClientCore | None:
         """Return the core from which a new connection for waits takes its map, unless the cluster was gone."""
-        return None if self._waiting is not None and self._waiting[1].core.gone else main.core
+        if self._waiting is None:
+            return main.core
+        _, earlier = self._waiting
+        return None if earlier.core.gone else main.core
 
     def _stand_in(self) -> Self:
         """Return a client on the same connection that neither keeps it open nor is closed with this one."""
@@ -265,7 +271,8 @@ class ClientBase:
     def _collect_stats(self, core: ClientCore) -> dict[str, int]:
         """Return the result of `stats`."""
         total: Counter[str] = Counter()
-        for used in (core,) if self._waiting is None else (core, self._waiting[1].core):
+        cores = (core,) if self._waiting is None else (core, self._waiting[1].core)
+        for used in cores:
             counts = used.counts
             total += counts - self._stats_baselines.get(used.client, counts)
         return {name: total[name] for name in STAT_NAMES}
@@ -286,7 +293,12 @@ class ClientBase:
     def _report(self, call: Call, label: str, retries: int, error: str) -> None:
         if self._on_call is None or not call.count:
             return
-        op = call.op if isinstance(call.op, int) else call.op[0] * (len(set(call.op)) == 1)
+        if isinstance(call.op, int):
+            op = call.op
+        elif len(set(call.op)) == 1:
+            op = call.op[0]
+        else:
+            op = 0  # no operation has this code, so its label is "mixed"
         report = CallReport(label or label_of(op), call.count, (now_ms() - call.started_ms) / 1000, retries, error)
         try:
             self._on_call(report)
@@ -347,7 +359,8 @@ class ClientBase:
 
     def __repr__(self) -> str:
         namespace = "" if self.namespace is None else f", namespace={self.namespace!r}"
-        return f"{type(self).__name__}({self.manager!r}{namespace}{', closed' if self._handle.closed else ''})"
+        closed = ", closed" if self._handle.closed else ""
+        return f"{type(self).__name__}({self.manager!r}{namespace}{closed})"
 
 
 def _has_feature(handle: ClientHandle, feature: str) -> bool:

@@ -190,9 +190,13 @@ class PipelineOperations(KeyOperations, QueuedCollections, Queueing):
         limit_ms = self._client._timeout_ms(self._timeout_s)
 
         def execute() -> Procedure[list[Procedure[Any]]]:
-            return self._deliver(*(yield from execute_series(self._client, plans, limit_ms)), queued)
+            replies, shard_map = yield from execute_series(self._client, plans, limit_ms)
+            return self._deliver(replies, shard_map, queued)
 
-        yield Protected(execute(), _put_back) if POPS in map(effect_of, plans) else execute()
+        if POPS in map(effect_of, plans):  # a cancellation must not lose the popped items
+            yield Protected(execute(), _put_back)
+        else:
+            yield execute()
         return self._results_of(queued)
 
     def _deliver(
@@ -205,11 +209,7 @@ class PipelineOperations(KeyOperations, QueuedCollections, Queueing):
                     handle._error = reply
                 else:
                     handle._result = plan.finish(reply, shard_map)
-            except (
-                ZkvError,
-                LookupError,
-                ValueError,
-            ) as error:  # collections raise the built-in ones for missing items
+            except (ZkvError, LookupError, ValueError) as error:  # collections raise built-in errors for missing items
                 handle._error = error
             handle._sent = True
             if self._undos and handle._error is None and plan.op in (operations.DELETE, operations.PUT):
@@ -312,7 +312,9 @@ class AsyncPipeline(PipelineOperations):
         return self._execute()
 
     async def _execute(self) -> list[Any]:
-        return cast("list[Any]", await self._client._run(self._take_plan())) if self._queued else []
+        if not self._queued:
+            return []
+        return cast("list[Any]", await self._client._run(self._take_plan()))
 
     async def _undo_pops(self) -> None:
         """Put back the items that the last execution has popped, because the caller cannot pass them on."""

@@ -65,20 +65,31 @@ def checked_interval(prefix: TupleKey, start: Bound, stop: Bound) -> Interval:
         )
 
     def packed(bound: Bound) -> bytes:
-        key = checked_key(prefix + (() if bound is None else bound if isinstance(bound, tuple) else (bound,)))
+        if bound is None:
+            elements: TupleKey = ()
+        elif isinstance(bound, tuple):
+            elements = bound
+        else:
+            elements = (bound,)
+        key = checked_key(prefix + elements)
         assert isinstance(key, bytes)
         return key
 
-    low, high = packed(start), packed(stop) + (END if stop is None else b"")
+    low = packed(start)
+    high = packed(stop)
+    if stop is None:
+        high += END
     partition = partition_prefix(low)
     return Interval(partition, low[len(partition) :], max(low, high)[len(partition) :])
 
 
 def checked_limit(limit: int | None) -> int:
     """Return the `limit` of `range` as a number. Raise UsageError if it is invalid."""
-    if limit is not None and (type(limit) is not int or limit < 0):
+    if limit is None:
+        return UNLIMITED
+    if type(limit) is not int or limit < 0:
         raise UsageError(f"limit must be None or an integer of at least 0, not {short(limit)}")
-    return UNLIMITED if limit is None else min(limit, UNLIMITED)
+    return min(limit, UNLIMITED)
 
 
 def read_range(
@@ -96,7 +107,9 @@ def read_range(
     found: list[RangeRow] = []
     requests = 0
     while low < high and len(found) < limit:
-        operand = 2 * (limit - len(found)) + bool(reverse)
+        operand = 2 * (limit - len(found))
+        if reverse:
+            operand += 1  # the lowest bit is the direction
         rows, bound = yield One(
             operations.RANGE, partition + low, finish, value=high, operand=operand, timeout_s=timeout_s
         )
@@ -104,8 +117,12 @@ def read_range(
         requests += 1
         if bound is None:
             return RangeResult(found, interval, requests)
-        low, high = (low, bound) if reverse else (bound, high)
-    return RangeResult(found, interval._replace(low=high) if reverse else interval._replace(high=low), requests)
+        if reverse:
+            high = bound
+        else:
+            low = bound
+    examined = interval._replace(low=high) if reverse else interval._replace(high=low)
+    return RangeResult(found, examined, requests)
 
 
 class RangeOperations:

@@ -88,7 +88,7 @@ def call_error(call: Call, manager: str) -> ZkvError:
     failure = call.failure
     assert failure is not None
     error = error_of(failure, manager)
-    if 1 < call.count != len(call.failures):
+    if call.count > 1 and len(call.failures) != call.count:
         error.add_note(f"{len(call.failures)} of {call.count} operations failed; the others were executed")
     return error
 
@@ -133,7 +133,8 @@ def outcome_of(plan: Any, call: Call, shard_map: ShardMap, manager: str) -> Any:
         raise error_of(call.failures[0], manager)
     if type(plan) is FetchMap:
         return shard_map
-    return plan.finish(call.results[0] if call.results else call.single_result(), shard_map)
+    result = call.results[0] if call.results else call.single_result()
+    return plan.finish(result, shard_map)
 
 
 def live_version(reply: OpResult, _: ShardMap) -> int:
@@ -164,17 +165,23 @@ def kind_name(kind: int) -> str:
 
 def seconds_left(left_ms: int | None) -> float | None:
     """Return the result of a TTL operation in seconds, `inf` for no expiry, or None for a missing key."""
-    return None if left_ms is None else inf if left_ms < 0 else left_ms / 1000
+    if left_ms is None:
+        return None
+    return inf if left_ms < 0 else left_ms / 1000
 
 
 def listed_values(codec: Encoding, values: Sequence[Any]) -> list[Any]:
     """Decode the values of listed entries, with a `CollectionInfo` for each header."""
     if ExtType not in map(type, values) or not any(map(is_header, values)):
         return codec.decode_column(values, None)
-    return [
-        CollectionInfo(kind_name(header.kind), header.length) if (header := header_of(value)) else codec.decode(value)
-        for value in values
-    ]
+    listed = []
+    for value in values:
+        header = header_of(value)
+        if header is None:
+            listed.append(codec.decode(value))
+        else:
+            listed.append(CollectionInfo(kind_name(header.kind), header.length))
+    return listed
 
 
 def check_status(reply: OpResult, key: Key, shard_map: ShardMap, *, op: int = operations.PUT) -> None:
@@ -197,24 +204,28 @@ def rejection_of(
         return WrongType(f"the value under {name.describe()} has the wrong type for this operation")
     if status == wire.TOO_LARGE:
         return _too_large(details, name, op)
-    return out_of_memory(details, source, shard_map) if status == wire.NO_ROOM else None
+    if status == wire.NO_ROOM:
+        return out_of_memory(details, source, shard_map)
+    return None
 
 
 def _too_large(details: Any, name: KeyName, op: int) -> TooLarge:
     key = name.key
-    key_limit, value_limit, prefix_bytes = [*(details if isinstance(details, list) else ()), 0, 0, 0][:3]
+    numbers = details if isinstance(details, list) else []
+    key_limit, value_limit, prefix_bytes, *_ = *numbers, 0, 0, 0  # a number that is missing counts as 0
     if isinstance(key, tuple):
         length = len(pack_tuple(key))
         encoded = " when encoded"
-        prefix_bytes += bool(prefix_bytes)  # the NUL in the prefix of a namespace is escaped
+        if prefix_bytes:
+            prefix_bytes += 1  # the NUL in the prefix of a namespace is escaped
     else:
         length = len(key.encode() if isinstance(key, str) else key)
         encoded = ""
     if length + prefix_bytes > key_limit:
+        of_namespace = f", of which the namespace uses {prefix_bytes}" if prefix_bytes else ""
         return TooLarge(
             f"the key {short(key)} has {length:,} bytes{encoded}, "
-            f"but the cluster's limit (--key-limit-bytes) is {key_limit:,}"
-            + (f", of which the namespace uses {prefix_bytes}" if prefix_bytes else "")
+            f"but the cluster's limit (--key-limit-bytes) is {key_limit:,}{of_namespace}"
         )
     if is_increment(op):
         return sum_too_large(key)

@@ -21,10 +21,9 @@ def read_usage(client: ClientIdentity, namespaces: Sequence[str]) -> Procedure[t
     def steps(shard_map: ShardMap) -> Procedure[tuple[list[NodeUsage], ShardMap]]:
         shards = [owned[0] for owned in shard_map.by_primary.values() if owned]
         columns = {"values": [",".join(namespaces)] * len(shards), "operands": [0] * len(shards), "shards": shards}
-        replies = raise_errors((yield raw_plan(client, operations.USAGE, [""] * len(shards), stored=True, **columns)))
-        by_node = {
-            reply.source: NodeUsage(*reply.value) for reply in replies
-        }  # after a failover, one node answers twice
+        outcomes = yield raw_plan(client, operations.USAGE, [""] * len(shards), stored=True, **columns)
+        # After a failover, one node answers twice.
+        by_node = {reply.source: NodeUsage(*reply.value) for reply in raise_errors(outcomes)}
         return list(by_node.values()), shard_map
 
     return with_map(steps)
@@ -37,10 +36,9 @@ def read_rooms(client: ClientIdentity, namespace: str) -> Procedure[list[Room]]:
         shards = [owned[0] for owned in shard_map.by_primary.values() if owned]
         keys = [stored_key(namespace, "")] * len(shards)
         zeros = [0] * len(shards)
-        replies = raise_errors(
-            (yield raw_plan(client, operations.ROOM, keys, operands=zeros, shards=shards, stored=True))
-        )
-        return list({reply.source: Room(*reply.value) for reply in replies}.values())
+        outcomes = yield raw_plan(client, operations.ROOM, keys, operands=zeros, shards=shards, stored=True)
+        by_node = {reply.source: Room(*reply.value) for reply in raise_errors(outcomes)}
+        return list(by_node.values())
 
     return with_map(steps)
 
@@ -51,9 +49,8 @@ def read_size(client: ClientIdentity, key: Key) -> Procedure[int | None]:
     def steps(shard_map: ShardMap) -> Procedure[int | None]:
         stored = stored_key(client.namespace, checked_key(key))
         shards = [shard_of(stored, len(shard_map.shards))]
-        (reply,) = raise_errors(
-            (yield raw_plan(client, operations.SIZE, [stored], operands=[0], shards=shards, stored=True))
-        )
+        outcomes = yield raw_plan(client, operations.SIZE, [stored], operands=[0], shards=shards, stored=True)
+        (reply,) = raise_errors(outcomes)
         size: int | None = reply.value
         return size
 

@@ -127,7 +127,8 @@ class WatchOperations(PinnedPolls, Generic[K_co]):
     def _poll_steps(self, timeout_s: float | None) -> Generator[Step, Any, Event[K_co] | None]:
         now_s = now_ms() / 1000
         wait_s = float("inf") if timeout_s is None else timeout_s
-        asks = wait_s == 0 or (wait_s < ANSWER_S and now_s > self._fetched_s + AWAY_S)
+        is_short_after_absence = wait_s < ANSWER_S and now_s > self._fetched_s + AWAY_S
+        asks = wait_s == 0 or is_short_after_absence
         event = yield from self._next_steps(now_s + wait_s, asks=asks)
         if event is None and self._closed:
             raise ClosedError("this watch is closed")
@@ -148,9 +149,12 @@ class WatchOperations(PinnedPolls, Generic[K_co]):
             while event is None and not self._closed:
                 left_s = until_s - now_ms() / 1000
                 if left_s <= 0 and fetched:
-                    return (yield from self._last_look_steps()) if asks else None
+                    if not asks:
+                        return None
+                    return (yield from self._last_look_steps())
                 yield from self._fetch_steps(max(0.0, left_s))
-                fetched, self._fetched_s = True, now_ms() / 1000
+                fetched = True
+                self._fetched_s = now_ms() / 1000
                 event = self._pop_event()
             return event
         finally:
@@ -175,20 +179,23 @@ class WatchOperations(PinnedPolls, Generic[K_co]):
         return Event(KINDS[kind], key, listed_values(self._client._codec, [value])[0], version)
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({self._client!r}, {self.prefix!r}{', closed' if self._closed else ''})"
+        closed = ", closed" if self._closed else ""
+        return f"{type(self).__name__}({self._client!r}, {self.prefix!r}{closed})"
 
 
 def _checked_position(since: Any) -> dict[str, Any]:
     """Return a validated copy of a stored position. Raise UsageError if it is invalid."""
-    versions = since.get("versions") if isinstance(since, Mapping) else None
-    if (
-        not isinstance(versions, Sequence)
-        or isinstance(versions, str | bytes)
-        or not all(type(version) is int and 0 <= version < wire.NOW for version in versions)
-        or not isinstance(since.get("cluster"), str)
-    ):
+    versions: Any = since.get("versions") if isinstance(since, Mapping) else None
+    if not _are_tokens(versions) or not isinstance(since.get("cluster"), str):
         raise UsageError("since= must be the `position` of an earlier watch")
     return _position(since["cluster"], versions, since.get("namespace"), since.get("shard"))
+
+
+def _are_tokens(versions: object) -> bool:
+    """Return whether an object is a sequence of versions from which a watch can resume."""
+    if not isinstance(versions, Sequence) or isinstance(versions, str | bytes):
+        return False
+    return all(type(version) is int and 0 <= version < wire.NOW for version in versions)
 
 
 def _position(cluster: str, versions: Sequence[int], namespace: str | None, shard: int | None) -> dict[str, Any]:
@@ -214,7 +221,9 @@ class Watch(WatchOperations[K_co], Blocking):
 
     def __next__(self) -> Event[K_co]:
         event = None if self._has_waiter else self._pop_event()
-        if event is None and (event := self._next_event()) is None:
+        if event is None:
+            event = self._next_event()
+        if event is None:  # the watch is closed
             raise StopIteration
         return event
 
@@ -250,7 +259,9 @@ class AsyncWatch(WatchOperations[K_co], Awaiting):
 
     async def __anext__(self) -> Event[K_co]:
         event = None if self._has_waiter else self._pop_event()
-        if event is None and (event := await self._next_event()) is None:
+        if event is None:
+            event = await self._next_event()
+        if event is None:  # the watch is closed
             raise StopAsyncIteration
         return event
 

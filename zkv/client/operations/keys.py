@@ -60,7 +60,8 @@ class KeyOperations(MethodHints):
         def finish(reply: OpResult, _: ShardMap) -> Any:
             return decode(reply.value, default)
 
-        return One(self._read if read is None else read_op(read), checked_key(key), finish, timeout_s=timeout_s)
+        op = self._read if read is None else read_op(read)
+        return One(op, checked_key(key), finish, timeout_s=timeout_s)
 
     @operation
     def entry(self, key: Key, *, read: ReadMode | None = None, timeout_s: Duration | None = None) -> One[Entry | None]:
@@ -79,7 +80,8 @@ class KeyOperations(MethodHints):
                 return None
             return Entry(key, decode(reply.value), reply.version, shard_map.name_of(reply.source))
 
-        return One(self._read if read is None else read_op(read), checked_key(key), finish, timeout_s=timeout_s)
+        op = self._read if read is None else read_op(read)
+        return One(op, checked_key(key), finish, timeout_s=timeout_s)
 
     @operation
     def exists(self, key: Key, *, read: ReadMode | None = None, timeout_s: Duration | None = None) -> One[bool]:
@@ -95,8 +97,8 @@ class KeyOperations(MethodHints):
         def finish(reply: OpResult, _: ShardMap) -> bool:
             return bool(reply.value)
 
-        is_cached = (self._read if read is None else read_op(read)) == operations.CACHED_GET
-        op = operations.CACHED_EXISTS if is_cached else operations.EXISTS
+        op_of_get = self._read if read is None else read_op(read)
+        op = operations.CACHED_EXISTS if op_of_get == operations.CACHED_GET else operations.EXISTS
         return One(op, checked_key(key), finish, timeout_s=timeout_s)
 
     @operation

@@ -99,7 +99,10 @@ def wait_for(
     shards = [shard_of(stored_key(client.namespace, interest.key), len(shard_map.shards)) for interest in interests]
     if client._shares_waits() or any(map(_details, interests)):
         plan = only_in(cluster, _shared_plan(client, interests, shards, wait_s))
-        (wake_ups,) = [(yield plan)] if alarm is None else (yield from _first_of(client, [plan], shard_map, alarm))
+        if alarm is None:
+            wake_ups = yield plan
+        else:
+            (wake_ups,) = yield from _first_of(client, [plan], shard_map, alarm)
         return wake_ups or [None] * len(interests)
     return (yield from _await_separately(client, interests, shards, shard_map, wait_s, alarm or Alarm()))
 
@@ -114,7 +117,7 @@ def wait_through_outage(
     until_s = now_s() + wait_s
     wake_ups = yield from wait_for(client, interests, wait_s)
     keys = [interest.key for interest, wake_up in zip(interests, wake_ups, strict=True) if wake_up]
-    if keys and not any(wake_up and wake_up.is_known for wake_up in wake_ups):
+    if keys and not any(wake_up.is_known for wake_up in wake_ups if wake_up):
         yield from wait_for_nodes(client, keys, until_s)
     return wake_ups
 
@@ -122,7 +125,10 @@ def wait_through_outage(
 def wait_for_nodes(client: WaitingClient, keys: Sequence[StoredKey], until_s: float) -> Procedure[None]:
     """Wait until the primaries of `keys` answer or a request fails for certain, but not beyond `until_s`."""
     is_in_doubt = True
-    while is_in_doubt and (left_s := until_s - now_s()) > 0:
+    while is_in_doubt:
+        left_s = until_s - now_s()
+        if left_s <= 0:
+            return
         timeout_s = min(left_s, client.timeout_s)
         expiry_s = now_s() + timeout_s
         has_failed = yield Many(operations.EXISTS, keys, lambda call, _: bool(call.failures), timeout_s=timeout_s)
@@ -147,7 +153,8 @@ def _shared_plan(
     def finish(call: Call, _: ShardMap) -> list[WakeUp | None]:
         if call.failures:
             raise call_error(call, client.manager)
-        return list(map(_wake_up, *call.columns()[:3]))
+        versions, values, statuses, _sources = call.columns()
+        return list(map(_wake_up, versions, values, statuses))
 
     keys = [interest.key for interest in interests]
     details = list(map(_details, interests))
@@ -158,12 +165,14 @@ def _details(interest: Interest) -> GroupWait | tuple[int, bytes | None] | None:
     if isinstance(interest, Item):
         most = max(1, min(interest.most, BRIEF_ITEMS))
         return None if interest.group is None else GroupWait(interest.group, bool(interest.only_new), most)
-    return interest.version, None if interest.call is None else wire.pack(interest.call)
+    packed_call = None if interest.call is None else wire.pack(interest.call)
+    return interest.version, packed_call
 
 
 def _wake_up(has_fired: int, changed: Any, status: int) -> WakeUp | None:
     if changed is not None:
-        return WakeUp(True, changed.version, changed.packed and wire.unpack(changed.packed), changed.received_ms / 1000)
+        result = wire.unpack(changed.packed) if changed.packed else changed.packed
+        return WakeUp(True, changed.version, result, changed.received_ms / 1000)
     return WakeUp(status == wire.OK) if has_fired else None
 
 
@@ -182,7 +191,8 @@ def _await_separately(
             with suppress(TimedOut):
                 raise call_error(call, client.manager)
             return WakeUp(False)
-        return WakeUp(True) if call.columns()[0][0] else None
+        has_fired = call.single_result().version
+        return WakeUp(True) if has_fired else None
 
     until_s = now_s() + wait_s
     while True:
@@ -192,7 +202,10 @@ def _await_separately(
             for item, shard in zip(items, shards, strict=True)
         ]
         wake_ups = yield from _first_of(client, plans, shard_map, alarm)
-        if any(wake_ups) or alarm.is_set or (wait_s := until_s - now_s()) <= 0:
+        if any(wake_ups) or alarm.is_set:
+            return wake_ups
+        wait_s = until_s - now_s()
+        if wait_s <= 0:
             return wake_ups
 
 

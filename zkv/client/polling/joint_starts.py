@@ -44,7 +44,8 @@ def joint_tokens(
     """Do what `current_tokens` does, together with the other watches that start now."""
     import asyncio
 
-    name = id(client), asyncio.get_running_loop(), layout, type(prefix), owner_of(prefix), is_tuple(prefix) and prefix
+    tuple_prefix = prefix if is_tuple(prefix) else None  # watches of tuple keys share a request only if these are equal
+    name = id(client), asyncio.get_running_loop(), layout, type(prefix), owner_of(prefix), tuple_prefix
     # The loop repeats if the task of the first watch is cancelled.
     while (start := _unsent.get(name)) is not None and len(start.watches) < WATCHES_AT_ONCE:
         start.join(prefix, watches)
@@ -63,7 +64,8 @@ def joint_tokens(
             if _unsent.get(name) is start:
                 del _unsent[name]
         common = common_prefix(start.prefixes)
-        start.outcome = tokens = yield from current_tokens(client.manager, common, layout, start.watches)
+        tokens = yield from current_tokens(client.manager, common, layout, start.watches)
+        start.outcome = tokens
     except ZkvError as error:
         start.outcome = error
         raise

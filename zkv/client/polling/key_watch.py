@@ -51,8 +51,10 @@ class KeyWatch(RowWatch):
             self._watched.setdefault(shard, set()).add(key)
         shards = list(self._watched)
         manager = self._client.manager
-        plan = tokens_plan(manager, [NO_KEYS] * len(shards), shards, timeout_s)
-        tokens = yield oldest_tokens_plan(manager, shards) if from_history else plan
+        if from_history:
+            tokens = yield oldest_tokens_plan(manager, shards)
+        else:
+            tokens = yield tokens_plan(manager, [NO_KEYS] * len(shards), shards, timeout_s)
         self._start_at(shard_map, Tokens.zeros(layout_of(shard_map)))
         self._tokens.advance(shards, tokens)
 
@@ -87,7 +89,7 @@ class KeyWatch(RowWatch):
         if not watched:
             return ()
         events = events_of(value, stored_key(self._client.namespace, next(iter(watched))))
-        return [event for event in events if event[2] in watched]
+        return [(version, kind, key, encoded) for version, kind, key, encoded in events if key in watched]
 
 
 class FailingKeyWatch(KeyWatch):
@@ -105,7 +107,9 @@ def divide_keys(client: FullClient, keys: Collection[StoredKey], shard_map: Shar
     by_shard: dict[int, list[Sequence[StoredKey]]] = {}
     for (shard, _), alike in by_initial.items():
         groups = list(alike.values())
-        by_shard.setdefault(shard, []).extend(groups if len(groups) <= MAX_PREFIXES else [list(chain(*groups))])
+        if len(groups) > MAX_PREFIXES:
+            groups = [list(chain(*groups))]
+        by_shard.setdefault(shard, []).extend(groups)
     return [list(chain(*groups)) for groups in zip_longest(*by_shard.values(), fillvalue=())]
 
 
@@ -116,12 +120,15 @@ def _shards_by_key(client: FullClient, keys: Collection[StoredKey], shard_map: S
 
 def _kind_of(key: StoredKey) -> StoredKey:
     """Return the shortest prefix that selects `key` in the client's namespace."""
-    return key[: len(PARTITION_TYPES[0]) if is_tuple(key) else 0]
+    length = len(PARTITION_TYPES[0]) if is_tuple(key) else 0
+    return key[:length]
 
 
 def common_prefix(keys: Any) -> StoredKey:
     """Return the longest common prefix of some keys, which must all have the same type."""
-    first, last = min(keys), max(keys)
+    first = min(keys)
+    last = max(keys)
     pairs = enumerate(zip(first, last, strict=False))
-    prefix: StoredKey = first[: next((index for index, (element, other) in pairs if element != other), len(first))]
+    length = next((index for index, (element, other) in pairs if element != other), len(first))
+    prefix: StoredKey = first[:length]
     return prefix

@@ -49,8 +49,10 @@ class MissingKeyWatch(KeyWatch):
             try:
                 if left_s <= 0:
                     yield from self.catch_up_steps()
-                elif (yield from self._is_silent_steps(min(left_s, LONGEST_WAIT_S))) and left_s <= LONGEST_WAIT_S:
-                    return False
+                else:
+                    is_silent = yield from self._is_silent_steps(min(left_s, LONGEST_WAIT_S))
+                    if is_silent and left_s <= LONGEST_WAIT_S:  # that wait has covered all of the time
+                        return False
             except WatchLost:
                 if self._ready or (yield from self._may_have_missed_steps()):
                     return True
@@ -78,9 +80,9 @@ class MissingKeyWatch(KeyWatch):
         if self._cluster != cluster:
             return True
         if not client._knows_feature(features.GATEWAY_CALLS):  # zkv 0.3 knows only the tombstones that it still has
-            return bool(
-                (yield One(operations.EXISTS, self._key, lambda reply, _: reply.value or reply.version > since))
-            )
+            read = One(operations.EXISTS, self._key, lambda reply, _: reply.value or reply.version > since)
+            was_written = yield read
+            return bool(was_written)
         shard = self._shard_of[self._key]
         step = TransactionStep([Read(stored_key(client.namespace, self._key), 0, since)], [], [])
         keys = [internal_key(shard, _NO_TRANSACTION)]
@@ -93,4 +95,5 @@ class MissingKeyWatch(KeyWatch):
 
     def _events_of(self, shard: int, value: Any) -> Sequence[tuple[int, int, Any, Any]]:
         # A key that had expired before the start may be deleted only now. Any other expiry follows a put.
-        return [event for event in super()._events_of(shard, value) if event[1] != wire.EXPIRE_EVENT]
+        events = super()._events_of(shard, value)
+        return [(version, kind, key, encoded) for version, kind, key, encoded in events if kind != wire.EXPIRE_EVENT]

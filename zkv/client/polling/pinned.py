@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from zkv.client.plans import Begin, FetchMap, FullClient, Many, Procedure, WaitAny
 from zkv.client.polling.interests import give_up
-from zkv.client.polling.polls import WatchPolls
+from zkv.client.polling.polls import POLL_AT_ONCE, WatchPolls
 from zkv.client.polling.tokens import columns_plan, unpacked_column
 from zkv.client.results import Key
 from zkv.core import features
@@ -71,8 +71,10 @@ class PinnedPolls(WatchPolls):
             return
         yield from super()._begin_steps()
         # It has no pin yet if it is resumed, or if its client has only just learned of the feature.
-        if self._pinned_under is None and self._pin_id() and (yield from self._ask_steps(is_start=True)):
-            self._pinned_under = self._map
+        if self._pinned_under is None and self._pin_id():
+            have_all_answered = yield from self._ask_steps(is_start=True)
+            if have_all_answered:
+                self._pinned_under = self._map
 
     def _send_polls_steps(self, shard_map: ShardMap) -> Procedure[None]:
         """Also ask for a pin with ordinary polls if the cluster has been upgraded, or a shard has only new nodes."""
@@ -83,17 +85,21 @@ class PinnedPolls(WatchPolls):
                 shards = [shard for shard in _with_new_replicas(before, shard_map) if shard in shards]
             if shards:
                 self._give_up_polls()
-                self._backoff = dict.fromkeys(shards, (0, 0.0)) | self._backoff
+                self._backoff = dict.fromkeys(shards, POLL_AT_ONCE) | self._backoff
             self._pinned_under = shard_map
         return super()._send_polls_steps(shard_map)
 
     def _close_steps(self) -> Procedure[None]:
         was_open = bool(self._tokens) and not self._closed
         yield from super()._close_steps()
-        if was_open and os.getpid() == self._pid and (watch := self._pin_id()):
+        if not was_open or os.getpid() != self._pid:
+            return
+        watch = self._pin_id()
+        if watch:
             plan = columns_plan(self._prefix, self._groups(), {watch: self._prefix}, are_open=False)
             with suppress(ZkvError):
-                yield WaitAny([(yield Begin(plan))], CLOSE_S)
+                pending = yield Begin(plan)
+                yield WaitAny([pending], CLOSE_S)
 
     def _groups(self) -> list[Sequence[int]]:
         """Return the watched shards of each primary."""
@@ -122,21 +128,29 @@ class PinnedPolls(WatchPolls):
             for shards in self._groups():
                 compares = len(shards) > 1 and not is_start and self._client._shares_waits()
                 plan = columns_plan(self._prefix, [shards], {}) if compares else self._prompt_plan(shards)
-                asked.append(((yield Begin(plan)), shards))
-            while asked and (is_start or not self._ready) and not self._closed:
+                pending = yield Begin(plan)
+                asked.append((pending, shards))
+            while asked and not self._closed:
+                if self._ready and not is_start:
+                    break
                 if silent_waits == SILENT_WAITS or now_s() >= until_s:
                     return False
-                self._map = shard_map = yield WaitAny([pending for pending, _ in asked], ANSWER_S / SILENT_WAITS)
+                shard_map = yield WaitAny([pending for pending, _ in asked], ANSWER_S / SILENT_WAITS)
+                self._map = shard_map
                 if shard_map.version and shard_map.cluster != self._cluster:
                     return False
                 advances = any(pending.done or _has_backlog(pending, shard_map) for pending, _ in asked)
                 silent_waits = 0 if advances else silent_waits + 1
-                for pending, shards in [request for request in asked if request[0].done]:
+                answered = [(pending, shards) for pending, shards in asked if pending.done]
+                for pending, shards in answered:
                     asked.remove((pending, shards))
                     if pending.call.failures:
                         is_answered = False
-                    elif behind := self._take_answer(pending.call, shards):
-                        asked.append(((yield Begin(self._prompt_plan(behind))), behind))
+                        continue
+                    behind = self._take_answer(pending.call, shards)
+                    if behind:
+                        follow_up = yield Begin(self._prompt_plan(behind))
+                        asked.append((follow_up, behind))
         except (Unavailable, TimedOut):
             return False
         finally:
@@ -153,7 +167,9 @@ class PinnedPolls(WatchPolls):
         versions, values, statuses, _ = call.columns()
         if call.ack != wire.WATCH_NO_WAIT:
             current = unpacked_column(values[0], shards)
-            return shards if current is None else list(compress(shards, map(ne, current, self._tokens.select(shards))))
+            if current is None:
+                return shards
+            return list(compress(shards, map(ne, current, self._tokens.select(shards))))
         for shard, version, events, status in zip(shards, versions, values, statuses, strict=True):
             if status == wire.GONE:
                 self._lost_shard = shard

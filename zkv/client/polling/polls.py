@@ -72,6 +72,18 @@ class _Poll(NamedTuple):
         return self.pending.connection.core.waits.tokens_of(self.pending.call) if self.is_shared else ()
 
 
+class _Backoff(NamedTuple):
+    """The state of a shard that gets ordinary polls."""
+
+    failures: int
+    """The number of consecutive failed polls."""
+    next_poll_s: float
+    """The earliest time of the next poll."""
+
+
+POLL_AT_ONCE: Final = _Backoff(failures=0, next_poll_s=0.0)
+
+
 class _ShardReply(NamedTuple):
     """The part of a reply that concerns one shard."""
 
@@ -110,8 +122,8 @@ class WatchPolls:
         self._ready: deque[_Fetched] = deque()
         self._polls: dict[tuple[Group, bool], _Poll] = {}
         """(group of shards, whether they are in backoff) -> the poll in flight."""
-        self._backoff: dict[int, tuple[int, float]] = {}
-        """Shard -> (number of consecutive failed polls, earliest time of the next poll)."""
+        self._backoff: dict[int, _Backoff] = {}
+        """The shards that are in backoff."""
         self._doubts: dict[int, tuple[int, int]] = {}
         """The first shard of a shared wait -> (a map version, the number of consecutive doubts under that map)."""
         self._map: ShardMap | None = None
@@ -123,7 +135,10 @@ class WatchPolls:
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         """Give up the shared waits of a watch that was not closed, which would count against the limit for long."""
-        for poll in () if is_finalizing() else vars(self).get("_polls", {}).values():
+        if is_finalizing():
+            return
+        polls = vars(self).get("_polls", {})  # not set if the constructor raised
+        for poll in polls.values():
             if poll.is_shared:
                 poll.pending.connection.give_up_soon(poll.pending)
 
@@ -151,12 +166,14 @@ class WatchPolls:
             self._check_position(since, shard_map)
             tokens = Tokens.from_list(layout, since["versions"])
         elif self._is_whole(count) and self._client._shares_waits():
-            tokens = yield from self._current_tokens(layout, {watch: self._prefix} if watch else {})
+            to_pin = {watch: self._prefix} if watch else {}
+            tokens = yield from self._current_tokens(layout, to_pin)
         else:
             shards = self._watched_shards(count)
             tokens = Tokens.zeros(layout)
             plan = tokens_plan(self._client.manager, self._prefixes_of(shards), shards, watch=watch)
-            tokens.advance(shards, (yield plan))
+            versions = yield plan
+            tokens.advance(shards, versions)
         self._pinned_under = shard_map if watch and since is None else None
         self._start_at(shard_map, tokens)
 
@@ -281,9 +298,11 @@ class WatchPolls:
         due: dict[tuple[Group, bool], list[int]] = {}
         for shard in sorted(self._unpolled()):
             backoff = self._backoff.get(shard)
-            if backoff is None or backoff[1] <= now_s:
+            if backoff is None or backoff.next_poll_s <= now_s:
                 # Shards in backoff get a separate poll, so that they do not delay the others.
-                due.setdefault((layout.places[shard][0], backoff is not None), []).append(shard)
+                group, _ = layout.places[shard]
+                is_in_backoff = backoff is not None
+                due.setdefault((group, is_in_backoff), []).append(shard)
         return due
 
     def _send_polls_steps(self, shard_map: ShardMap) -> Generator[Step, Any, None]:
@@ -298,7 +317,7 @@ class WatchPolls:
         if layout is not self._tokens.layout:
             self._tokens = Tokens.from_list(layout, self._tokens.to_list())
         for key, due in self._due_shards(now_s).items():
-            (group, is_in_backoff) = key
+            group, is_in_backoff = key
             shards = due
             previous = self._polls.get(key)
             if previous is not None and (previous.is_shared or is_in_backoff):
@@ -311,15 +330,17 @@ class WatchPolls:
                 if shards is not whole and len(shards) == len(whole) and set(shards).issuperset(whole):
                     shards = whole
                 plan = only_in(self._cluster, self._poll_plan(shards, self._backoff.get(due[0])))
-                self._polls[key] = _Poll((yield Begin(plan)), shards, now_s)
+                pending = yield Begin(plan)
+                self._polls[key] = _Poll(pending, shards, now_s)
 
-    def _poll_plan(self, shards: Sequence[int], backoff: tuple[int, float] | None) -> Many[Call]:
+    def _poll_plan(self, shards: Sequence[int], backoff: _Backoff | None) -> Many[Call]:
         """Return a shared wait for some shards if possible, and otherwise an ordinary WATCH."""
         if backoff is None and self._client._shares_waits():
             tokens = self._tokens.select(shards)
             prefixes = [self._prefix] if self._is_whole(len(self._tokens)) else self._prefixes_of(shards)
             return as_shared_wait(watch_plan(prefixes, tokens, shards, _return_call, None), LONGEST_WAIT_S)
-        timeout_s = min(POLL_TIMEOUT_S * 2 ** min(backoff[0] if backoff else 0, 10), self._client.timeout_s)
+        failures = 0 if backoff is None else backoff.failures
+        timeout_s = min(POLL_TIMEOUT_S * 2 ** min(failures, 10), self._client.timeout_s)
         return self._ordinary_plan(shards, timeout_s)
 
     def _ordinary_plan(self, shards: Sequence[int], timeout_s: float | None) -> Many[Call]:
@@ -333,7 +354,9 @@ class WatchPolls:
         now_s = now_ms() / 1000
         age_s = min((now_s - poll.started_s for poll in self._polls.values() if not poll.is_shared), default=0.0)
         waiting = self._unpolled().intersection(self._backoff) if self._backoff else ()
-        return max(0.001, min((self._backoff[shard][1] - now_s for shard in waiting), default=max(CHECK_S, age_s / 2)))
+        delays_s = (self._backoff[shard].next_poll_s - now_s for shard in waiting)
+        wait_s = min(delays_s, default=max(CHECK_S, age_s / 2))
+        return max(0.001, wait_s)
 
     def _advance_silently(self, poll: _Poll) -> None:
         """Advance the tokens of a poll that is about to be given up, so that they stay within the history."""
@@ -360,7 +383,8 @@ class WatchPolls:
         refusal = None
         for group, poll in list(self._polls.items()):
             call: Call = poll.pending.call
-            if call.done and (failure := call.failure) is not None and failure.kind == DENIED:
+            failure = call.failure if call.done else None
+            if failure is not None and failure.kind == DENIED:
                 # Give up all polls, so that no denial of theirs is raised after the right has been granted again.
                 self._give_up_polls()
                 raise error_of(failure, self._client.manager)
@@ -395,27 +419,31 @@ class WatchPolls:
                 self._enqueue_events(poll.shards[at], versions[at], values[at])
             self._tokens.advance(poll.shards, versions)
         if call.failures or not is_retried:
-            for shard in poll.shards if call.failures else compress(poll.shards, statuses):
-                self._backoff[shard] = 0, 0.0
+            in_doubt = poll.shards if call.failures else compress(poll.shards, statuses)
+            for shard in in_doubt:
+                self._backoff[shard] = POLL_AT_ONCE
 
     def _count_doubts(self, first_shard: int, statuses: Sequence[int]) -> int:
         """Return how many consecutive shared waits have ended in doubt under the present map, including this one."""
         version, doubts = self._doubts.pop(first_shard, (0, 0))
         if self._map is None or not any(statuses):
             return 0
-        self._doubts[first_shard] = self._map.version, doubts + 1 if version == self._map.version else 1
-        return self._doubts[first_shard][1]
+        if version != self._map.version:
+            doubts = 0
+        doubts += 1
+        self._doubts[first_shard] = self._map.version, doubts
+        return doubts
 
     def _handle_empty_reply(self, poll: _Poll, call: Call) -> bool:
         """Process a reply without events, which is the common case. Return False if the reply needs `_handle_reply`."""
         versions, values, statuses, _ = call.columns()
-        if (
-            call.failures
-            or self._backoff
-            or any(statuses)
-            or any(values)
-            or now_ms() / 1000 - poll.started_s < BACKOFF_S
-        ):
+        if call.failures or any(statuses):  # some shard has failed, or has lost the watch's token
+            return False
+        if any(values):  # there are events
+            return False
+        if self._backoff:  # the reply may end the backoff of its shards
+            return False
+        if now_ms() / 1000 - poll.started_s < BACKOFF_S:  # after an early reply, the next poll must be delayed
             return False
         self._tokens.advance(poll.shards, versions)
         return True
@@ -430,12 +458,12 @@ class WatchPolls:
             if failure is not None or reply is None:
                 if failure is not None and self._is_fatal(failure):
                     raise error_of(failure, self._client.manager)
-                times = self._backoff.get(shard, (0, 0.0))[0]
-                pause_s = min(BACKOFF_S * 2.0 ** min(times, 10), MAX_BACKOFF_S)
-                self._backoff[shard] = times + 1, now_s + pause_s
+                failures = self._backoff.get(shard, POLL_AT_ONCE).failures
+                pause_s = min(BACKOFF_S * 2.0 ** min(failures, 10), MAX_BACKOFF_S)
+                self._backoff[shard] = _Backoff(failures + 1, now_s + pause_s)
                 continue
             if returned_early:
-                self._backoff[shard] = 0, now_s + BACKOFF_S
+                self._backoff[shard] = _Backoff(0, now_s + BACKOFF_S)
             else:
                 self._backoff.pop(shard, None)
             if reply.status != wire.GONE:
@@ -454,8 +482,10 @@ class WatchPolls:
 
         Raise ProtocolError if they are malformed.
         """
-        token = old = self._tokens[shard]
-        for at, kind, key, encoded in () if value is None else self._events_of(shard, value):
+        old = self._tokens[shard]
+        token = old
+        events = () if value is None else self._events_of(shard, value)
+        for at, kind, key, encoded in events:
             if at > token:
                 self._ready.append(_Fetched(shard, token, at, kind, key, encoded))
                 token = at
@@ -468,7 +498,7 @@ class WatchPolls:
         if not is_tuple(self._prefix):
             return events
         if self._prefix == TUPLE_PREFIX:  # the nodes send the events of the tuple keys of all namespaces
-            events = [event for event in events if split(event[2])[0] == namespace]
+            events = [(version, kind, key, what) for version, kind, key, what in events if split(key)[0] == namespace]
         return [(version, kind, user_key(key), what) for version, kind, key, what in events]
 
 
@@ -486,7 +516,8 @@ class RowWatch(WatchPolls):
             self._advance_silently(poll)
         shards = list(self._watched_shards(len(self._tokens)))
         for _ in range(MAX_CATCH_UP_ROUNDS):
-            self._raise_if_replaced((yield FetchMap(None)))
+            shard_map = yield FetchMap(None)
+            self._raise_if_replaced(shard_map)
             tokens = [self._tokens[shard] for shard in shards]
             plan = watch_plan(self._prefixes_of(shards), tokens, shards, self._columns, None, self._pin_id())
             plan.ack = wire.WATCH_NO_WAIT

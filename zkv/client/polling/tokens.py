@@ -39,13 +39,14 @@ class Layout:
         self.places: dict[int, tuple[Group, int]] = {}
         """Shard -> its group, and its index there."""
         for shard, primary in sorted((shard, boot) for boot, shards in by_primary for shard in array("H", shards)):
-            members = self.groups.setdefault(group := (primary, shard // SHARDS_AT_ONCE), array("H"))
+            group = primary, shard // SHARDS_AT_ONCE
+            members = self.groups.setdefault(group, array("H"))
             self.places[shard] = group, len(members)
             members.append(shard)
 
     def group_of(self, shards: Sequence[int]) -> Group | None:
         """Return the group whose array equals `shards`, if there is one."""
-        group = self.places[shards[0]][0]
+        group, _ = self.places[shards[0]]
         return group if self.groups[group] == shards else None
 
 
