@@ -6,7 +6,7 @@ import pytest
 
 from tests.scenario.transactions.test_group_commit import Idle
 from tests.support.hosts import on_host
-from zkv.client import scan as client_scan
+from zkv.client import key_listing
 from zkv.client.namespaces import stored_key
 from zkv.core.node.serving import scan
 from zkv.core.node.serving.handlers import multi_shard_scans
@@ -26,8 +26,8 @@ def compared(monkeypatch):
     for module, name, value in (
         (scan, "SORTED_AT_ONCE", 10),
         (multi_shard_scans, "SMALL_SCAN_KEYS", 10),
-        (client_scan, "LARGE_SHARD_KEYS", 1),
-        (client_scan, "SHARD_PLACES", 64),  # so that cursors go far back
+        (key_listing, "LARGE_SHARD_KEYS", 1),
+        (key_listing, "SHARD_PLACES", 64),  # so that cursors go far back
     ):
         monkeypatch.setattr(module, name, value)
     seen, matching = [], scan.matching

@@ -363,7 +363,7 @@ class ClientContext:
     def open(self, *, limit_s: float | None = None, subscribe: bool = False) -> Client:
         """Return a new client, for a command that prints its own errors. The arguments are those of `client`."""
         is_short = limit_s is None and not subscribe
-        with quick_imports(defer=is_short):
+        with quick_imports(is_short=is_short):
             manager = self.manager
             from zkv.client import Client  # imported late: a usage error need not load ZeroMQ
             from zkv.text.opaque_values import DISPLAY_ENCODING

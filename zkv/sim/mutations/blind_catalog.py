@@ -167,12 +167,14 @@ def refused_retry_clears_unknown_outcome(patch: Patch) -> None:
     The reply to an increment is lost, and a takeover refuses the retries until the deadline. The client reports the
     increment as not done, although the first attempt applied it.
     """
-    patch.edit(
-        Batch,
-        "merge",
-        "self.in_doubt.add(index)",
-        "self.in_doubt.add(index)\n        elif latest:\n            self.in_doubt.discard(index)",
-    )
+
+    def merge(self: Batch, attempt: Any, sender: int, statuses: bytes, *others: Any) -> Any:
+        to_retry = original(self, attempt, sender, statuses, *others)
+        refused = {index for index, status in zip(attempt.indices, statuses, strict=False) if status in wire.DEFINITE}
+        self.in_doubt -= refused.intersection(to_retry)
+        return to_retry
+
+    original = patch.set(Batch, "merge", merge)
 
 
 @blind_mutation
@@ -182,7 +184,18 @@ def fast_path_ignores_request_number(patch: Patch) -> None:
     A late or duplicated reply arrives while the next call is in flight, and completes that call. A read returns the
     value of another key, or a write is acknowledged before it is executed.
     """
-    patch.edit(ClientFastPath, "receive", "request != sent.request", "type(value) is list")
+
+    def receive(self: ClientFastPath, frame: bytes) -> Any:
+        sent = self.in_flight
+        if sent is None or frame[wire.KIND_OFFSET] != wire.REPLY:
+            return original(self, frame)
+        self.in_flight = sent._replace(request=wire.first_number(frame))
+        result = original(self, frame)
+        if result is None:
+            self.in_flight = sent
+        return result
+
+    original = patch.set(ClientFastPath, "receive", receive)
 
 
 @blind_mutation
@@ -192,7 +205,11 @@ def first_error_applied_to_whole_batch(patch: Patch) -> None:
     A batch writes to two shards. The first write is refused on every attempt, and the second is applied without a
     reply. At the deadline, both are reported as not done.
     """
-    patch.edit(Unanswered, "fail", "for index in indices]", "for index in indices[:1]] * len(indices)")
+
+    def failure_of_each(batch: Batch, indices: Any, *others: Any) -> Any:
+        return original(batch, indices[:1], *others) * len(indices)
+
+    original = patch.set(Unanswered, "_failure_of_each", staticmethod(failure_of_each))
 
 
 @blind_mutation
@@ -326,7 +343,7 @@ def failed_operations_resent(patch: Patch) -> None:
     The writes of two callers share a retry that waits for the handshake with N. The first caller times out and is told
     that its write was not done. Then the handshake completes, and N executes both writes.
     """
-    patch.edit(Sender, "_send_attempt", "not batch.remaining.issuperset(attempt.indices)", "False")
+    patch.set(Sender, "_has_finished_operations", staticmethod(lambda attempt: False))
 
 
 @blind_mutation

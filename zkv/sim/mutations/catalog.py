@@ -565,7 +565,7 @@ def rule_24_reads_overtaken_by_their_own_writes(patch: Patch) -> None:
 @mutation
 def rule_24_batches_of_one_call_not_in_order(patch: Patch) -> None:
     """A client sends the batches of an ordered call concurrently, and retries them independently."""
-    patch.edit(Router, "_route_own_batches", "last is None or not ordered", "True")
+    patch.set(Router, "_has_repeated_key", staticmethod(lambda keys: False))
 
 
 @mutation
@@ -844,9 +844,13 @@ def rule_11_old_lease_requests_forgotten(patch: Patch) -> None:
 @mutation
 def rule_26_less_accurate_clock_estimate_adopted(patch: Patch) -> None:
     """A client replaces its estimate of a node's clock after one second, even with a less accurate one."""
-    patch.edit(
-        Link, "record_clock", "self.offset_ms is None", "self.offset_ms is None or now_ms - self.clock_ms > 1000.0"
-    )
+
+    def record_clock(self: Link, sent_ms: float, node_ms: float, now_ms: float) -> None:
+        if now_ms - self.clock_ms > 1000.0:
+            self.offset_ms = None
+        original(self, sent_ms, node_ms, now_ms)
+
+    original = patch.set(Link, "record_clock", record_clock)
 
 
 # --- the fast path ----------------------------------------------------------------------------------------------------
@@ -897,7 +901,17 @@ def rule_24_fragments_of_abandoned_write_sent(patch: Patch) -> None:
 @mutation
 def rule_24_direct_request_overtakes(patch: Patch) -> None:
     """A client uses the direct connection although its last request on the DEALER is unanswered."""
-    patch.edit(ClientFastPath, "send", "not link.is_answered", "False")
+
+    def send(self: ClientFastPath, *arguments: Any) -> Any:
+        unanswered = [link for link in self.state.links.values() if not link.is_answered]
+        for link in unanswered:
+            link.is_answered = True
+        request = original(self, *arguments)
+        for link in unanswered:
+            link.is_answered = False
+        return request
+
+    original = patch.set(ClientFastPath, "send", send)
 
 
 @mutation

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final
 
 from zkv.checkers.serializability import OK
+from zkv.client import key_listing
 from zkv.client import scan as client_scans
 from zkv.client.arguments import checked_prefix
 from zkv.client.flush import Flush
@@ -170,7 +171,8 @@ def _run(actions: Actions, procedure: Procedure[SeenScan | SeenFlush]) -> Proced
     while actions.sim.clock.now_ms < until_ms:
         patch = Patch()
         patch.set(client_scans, "SYSTEM_RANDOM", actions.rng)
-        patch.set(client_scans, "LARGE_SHARD_KEYS", 1)
+        patch.set(key_listing, "SYSTEM_RANDOM", actions.rng)
+        patch.set(key_listing, "LARGE_SHARD_KEYS", 1)
         try:
             step = resume(outcome)
         except StopIteration as end:
