@@ -58,7 +58,7 @@ def wal(disk):
         for _ in range(3):
             wal.append(bytes(MIB), lambda: HEADER)
             wal.roll(HEADER)
-        wal.held = frozenset([range(3, 4)])
+        wal.retired.held = frozenset([range(3, 4)])
         wal.retire(4)
         wal.check()
         assert list(segment_files(wal.path)) == [1, 2, 3, 4]

@@ -45,9 +45,9 @@ def replay_wal(
             began_ms,
             newest=wal.newest_header(),
             is_copy=wal.is_copy,
-            has_run_here=wal.has_run_here,
-            is_restored=wal.is_restored,
-            whole=wal.is_intact,
+            has_run_here=wal.previous.has_run_here,
+            is_restored=wal.previous.is_restored,
+            whole=wal.previous.is_intact,
             is_incomplete=wal.is_incomplete,
             read=wal.read_value,
         )
@@ -77,9 +77,9 @@ def replay_wal(
     if wal.is_incomplete and core.wal.recovered.shards:
         lifecycle.warning("%s: it is used only for shards of which no node has a complete copy", INCOMPLETE_DATA)
     core.wal.check_held_segments(segment_files(wal.path))
-    wal.held = core.wal.held_segments()
+    wal.retired.held = core.wal.held_segments()
     wal.begin(core.wal.segment_header())
-    core.wal.on_segments_dropped(wal.segments[0][0] if wal.segments else wal.number)
+    core.wal.on_segments_dropped(wal.segments.oldest())
     return core
 
 
@@ -87,14 +87,15 @@ def _records_with_progress(
     wal: WalWriter, core: Node, links: Links, termination: Termination | None, reclaimer: Reclaimer | None
 ) -> Iterator[tuple[int, int, bytes]]:
     """Yield the WAL's records, and periodically report the progress to the manager."""
-    total = max(1, wal.size())
+    total = max(1, wal.segments.size())
     done = 0
     reported_ms = now_ms()
     for record in wal.records():
         if termination is not None:
             termination.check()
         yield record
-        done += len(record[2])
+        _, _, body = record
+        done += len(body)
         time_ms = now_ms()
         if reclaimer is not None:
             reclaimer.step(core.heap, time_ms)

@@ -119,7 +119,7 @@ class NodeServer:
             self.wal = WalWriter(
                 config.data_dir, durability=config.durability, options=node_options.encode_options(config)
             )
-        self.reader = None if self.wal is None else OverflowReader(self.wal.open_segment)
+        self.reader = None if self.wal is None else OverflowReader(self.wal.segments.open_segment)
         self.links = Links(self.context, config.manager, self._listeners.keyring)
         self._direct = DirectListener(self.links.poller)
         new_core = partial(
@@ -135,7 +135,7 @@ class NodeServer:
             stack=stack_id(),
             memory_limit_bytes=config.memory_limit_bytes,
             disk=self.wal is not None,
-            crashed=None if self.wal is None else self.wal.has_crashed,
+            crashed=None if self.wal is None else self.wal.previous.has_crashed,
             offer_direct=self._direct.offer,
         )
         if self.wal is None:
@@ -167,7 +167,8 @@ class NodeServer:
         self._map_version = 0
         self._timers: ClusterSettings | None = None
         """The settings that the sockets follow, once a manager has been heard."""
-        self._load, self._secrets = Load(), 0
+        self._load = Load()
+        self._secrets = 0
         """The load and the fingerprint of the secrets that were reported in the last `ProcessStats` event."""
         self.links.poller.register(self._listeners.zap_socket)
         self._link_monitor = LinkMonitor(self.links)
@@ -181,7 +182,7 @@ class NodeServer:
         """The last logged reason why the core does not know cluster time."""
         self._load_meter = LoadMeter(now_ms())
         if self.wal is not None:
-            self._load_meter = LoadMeter(now_ms(), DURABILITIES.index(config.durability), self.wal.size)
+            self._load_meter = LoadMeter(now_ms(), DURABILITIES.index(config.durability), self.wal.segments.size)
         self._partition = PartitionFilter.inherited(config.name)
         if self._partition is not None:
             self.links.poller.register(self._partition.fd)
@@ -212,7 +213,8 @@ class NodeServer:
             timeout_ms = min(timeout_ms, POLL_MS)
         links_ms = IDLE_CHECK_MS if self._is_resting() else self._link_monitor.due_ms - began_ms
         timeout_ms = min(timeout_ms, links_ms, self._listeners.connections.due_ms - began_ms)
-        ready = self.links.poller.poll(int(timeout_ms) + 1 if timeout_ms > 0 else 0)
+        whole_ms = int(timeout_ms) + 1 if timeout_ms > 0 else 0
+        ready = self.links.poller.poll(whole_ms)
         woke_ms = now_ms()
         self._load_meter.after_wait(woke_ms)
         frames: list[tuple[Address, bytes]] = []
@@ -220,9 +222,10 @@ class NodeServer:
         self._was_direct = False
         for source, event in ready:
             if source is self.router and event & READABLE:
-                self._listeners.receiver.read_router(self.router, frames, 1 if self.links.poller.slept else STEP_FRAMES)
-            elif (connection := self._direct.by_fd.get(source)) is not None:
-                self._direct.receive(connection, frames)
+                most_frames = 1 if self.links.poller.slept else STEP_FRAMES
+                self._listeners.receiver.read_router(self.router, frames, most_frames)
+            elif source in self._direct.by_fd:
+                self._direct.receive(self._direct.by_fd[source], frames)
                 self._was_direct = True
             elif source == self._direct.fd:
                 self._direct.accept(woke_ms, has_room=not self._listeners.connections.is_full)
@@ -257,7 +260,7 @@ class NodeServer:
             out = self._write_wal(self.wal, out)
             if features.WAL_3 in self.core.manager_link.features:
                 self.wal.upgrade_format()
-                if self.wal.format == FORMAT:
+                if self.wal.directory.format == FORMAT:
                     self.core.wal.allow_suffixes()
         self._apply_users(woke_ms)
         self._stall_log.update(self.core.stall_monitor.stalls, self.core.map)
@@ -265,8 +268,9 @@ class NodeServer:
         self._send(out)
         self.core.record_sent(now_ms())
         has_wal_work = self.maintenance is not None and (self.maintenance.has_written or self.maintenance.is_waiting)
-        has_worked = has_wal_work or self._was_direct or self._has_work() or not self._is_resting()
-        if has_worked or self._listeners.needs_tick(self.core.rejections, woke_ms):
+        has_worked = has_wal_work or self._was_direct
+        is_active = has_worked or self._has_work() or not self._is_resting()
+        if is_active or self._listeners.needs_tick(self.core.rejections, woke_ms):
             self._run_upkeep(woke_ms)
             return True
         return False
@@ -302,11 +306,11 @@ class NodeServer:
 
     def _has_work(self) -> bool:
         """Return whether the next step must follow without a wait."""
-        return bool(
-            self.links.direct.changes
-            or (self.reader is not None and self.reader.has_results)
-            or (self.maintenance is not None and self.maintenance.is_busy)
-        )
+        if self.links.direct.changes:
+            return True
+        if self.reader is not None and self.reader.has_results:
+            return True
+        return self.maintenance is not None and self.maintenance.is_busy
 
     def serve_direct(self) -> None:
         """Step the core with frames from direct connections, until anything else is ready or due.
@@ -318,8 +322,11 @@ class NodeServer:
         wal = self.wal
         listener = self._direct
         links = self.links.direct
-        is_partitioned = self._partition is not None and self._partition.active
-        if not self._was_direct or is_partitioned or self._has_work() or not self.links.poller.is_settled():
+        if not self._was_direct:
+            return
+        if self._partition is not None and self._partition.active:  # only the full step filters incoming frames
+            return
+        if self._has_work() or not self.links.poller.is_settled():  # the next full step must not wait
             return
         wait = self.links.poller.wait
         incoming = listener.by_fd
@@ -327,7 +334,10 @@ class NodeServer:
         time_ms = now_ms()
         waited_ms = 0.0
         until_ms = time_ms + DIRECT_LOOP_MS
-        while not links.changes and (left_ms := min(core.next_wake_ms, until_ms) - time_ms) > 0:
+        while not links.changes:
+            left_ms = min(core.next_wake_ms, until_ms) - time_ms
+            if left_ms <= 0:
+                break
             frames: list[tuple[Address, bytes]] = []
             for fd, _ in wait(left_ms):
                 if fd in incoming:
@@ -349,7 +359,8 @@ class NodeServer:
                 elif not (type(to) is DirectPeer and links.send(to, frame)):
                     self._send(((to, frame),))
                     until_ms = 0.0  # the poller must check the ZeroMQ socket
-            core.record_sent(time_ms := now_ms())
+            time_ms = now_ms()
+            core.record_sent(time_ms)
         self._load_meter.add_waits(waited_ms)
 
     def _write_wal(self, wal: WalWriter, out: list[tuple[Address, bytes]]) -> list[tuple[Address, bytes]]:
@@ -414,13 +425,12 @@ class NodeServer:
                     raise AccessDenied(f"{self.core.name} cannot join the cluster: {why}")
                 logger.error("%s", why)
             elif why is not None and address == MANAGER:  # the node waits forever, so point out a possible mistake
-                where = "; to accept remote nodes, it must be started with --bind tcp://0.0.0.0:PORT" * (
-                    not is_loopback(self.links.leaders.current)
-                )
+                where = ""
+                if not is_loopback(self.links.leaders.current):
+                    where = "; to accept remote nodes, it must be started with --bind tcp://0.0.0.0:PORT"
                 logger.warning("no manager at %s (%s): waiting for it%s", self.links.managers, why, where)
-            self._unreachable = {peer: was for peer, was in self._unreachable.items() if self.links.is_open(peer)} | {
-                address: why
-            }
+            self._unreachable = {peer: was for peer, was in self._unreachable.items() if self.links.is_open(peer)}
+            self._unreachable[address] = why
 
     def _read_values(self, wal: WalWriter) -> None:
         """Start reading the spilled values that the core has requested. Raises ZkvError if one was unreadable."""
@@ -524,7 +534,10 @@ class NodeServer:
         """
         core = self.core
         until_ms = now_ms() + CONFIRM_MS
-        while now_ms() < until_ms and (member := core.map.members.get(core.boot)) is not None:
+        while now_ms() < until_ms:
+            member = core.map.members.get(core.boot)
+            if member is None:
+                break
             peers = [peer for peer in core.map.members.values() if peer.state == UP] if with_peers else ()
             if member.disk and core.manager_link.join_template.disk and all(peer.disk for peer in peers):
                 break
@@ -573,7 +586,9 @@ def _serve(config: NodeConfig, termination: Termination) -> None:
                     ready.write(server.endpoint + "\n")
             server.links.poller.register(termination.fd)
             while not termination.requested and not parent_is_gone():
-                if server.step(0 if reclaimer.is_busy else server.core.next_wake_ms - now_ms()) or reclaimer.is_busy:
+                timeout_ms = 0 if reclaimer.is_busy else server.core.next_wake_ms - now_ms()
+                had_upkeep = server.step(timeout_ms)
+                if had_upkeep or reclaimer.is_busy:
                     if not reclaimer.is_busy:
                         server.serve_direct()
                     gc_tuning.collect_and_freeze()
@@ -588,12 +603,13 @@ def _serve(config: NodeConfig, termination: Termination) -> None:
                 if server.core.manager_link.rejected is not None:
                     raise ZkvError(f"{config.name} cannot join the cluster: {server.core.manager_link.rejected}")
             server.links.poller.unregister(termination.fd)
-            stops_with_cluster = parent_is_gone() or (termination.is_interrupt and config.ready_fd is not None)
+            has_launcher = config.ready_fd is not None
+            stops_with_cluster = parent_is_gone() or (termination.is_interrupt and has_launcher)
             try:
                 server.save()  # first, because a rewrite leaves out the shards that have been handed over
             finally:
                 if not stops_with_cluster:
-                    server.hand_over(has_launcher=config.ready_fd is not None)
+                    server.hand_over(has_launcher=has_launcher)
             if server.maintenance is not None:
                 server.maintenance.finish()
             logger.info("%s stopping", config.name)

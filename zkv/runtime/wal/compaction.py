@@ -62,7 +62,7 @@ class Compactor:
         self._work: Iterator[None] | None = None
         self._owed_bytes = 0
         """Bytes that must be compacted to keep up with `PACE`."""
-        self._written = wal.number
+        self._written = wal.segments.active
         """The last segment with new writes. Later ones hold only the output of compaction, so they have nothing to
         reclaim.
         """
@@ -73,7 +73,7 @@ class Compactor:
         self._check_ms = float("-inf")
         self._pass_end = 0
         """The last segment of the latest pass."""
-        self._logged_bytes = wal.size()
+        self._logged_bytes = wal.segments.size()
         """The live data at the start of that pass, plus all later writes. What exceeds the live data is garbage. Unlike
         the WAL's size, this is not misled by a constant error in the estimate of the live data.
         """
@@ -93,7 +93,9 @@ class Compactor:
     @property
     def is_busy(self) -> bool:
         """Whether the next step should follow without a wait."""
-        return self._work is not None and not self.is_waiting and (self._is_urgent or self._node.compaction_pace.is_due)
+        if self._work is None or self.is_waiting:
+            return False
+        return self._is_urgent or self._node.compaction_pace.is_due
 
     @property
     def is_behind(self) -> bool:
@@ -117,7 +119,7 @@ class Compactor:
         Called after each step of the core, with the size of the records that the step has appended.
         """
         if written_bytes:
-            self._written = self._wal.number
+            self._written = self._wal.segments.active
             self._logged_bytes += written_bytes
         if self._work is None:
             self._check_ms -= CHECK_MS * written_bytes / CHECK_BYTES
@@ -139,7 +141,10 @@ class Compactor:
             if is_making_up:
                 until_s = min(now_s + STEP_S, began_s + LONG_STEP_S)
                 is_making_up = self._owed_bytes > most_owed_bytes
-            if self._owed_bytes <= 0 or now_s >= until_s or self.is_waiting or self._work is None:
+            if self._owed_bytes <= 0 or now_s >= until_s:
+                break
+            # An append that pauses or fails the WAL leads to `abandon`, which drops the work.
+            if self.is_waiting or self._work is None:
                 break
         else:
             self._work = None
@@ -149,22 +154,22 @@ class Compactor:
     def _is_due(self) -> bool:
         wal = self._wal
         node = self._node
-        oldest = wal.segments[0][0] if wal.segments else wal.number
-        size = wal.size()
+        oldest = wal.segments.oldest()
+        size = wal.segments.size()
         if node.lacks_locations:
-            self._forced = self._forced or wal.number
+            self._forced = self._forced or wal.segments.active
             if oldest > self._forced:
                 node.on_locations_known()
         if wal.room.is_short and oldest > self._pass_end:
             live_bytes = node.live_bytes()
             if self._logged_bytes - live_bytes >= max(PASS_BYTES, min(size // 20, wal.free_bytes() // 4)):
-                self._pass_end = wal.number
+                self._pass_end = wal.segments.active
                 self._logged_bytes = live_bytes
         if node.lacks_locations or oldest <= self._pass_end:
             return True
-        if not wal.segments or oldest > self._written:
+        if not wal.segments.finished or oldest > self._written:
             return False
-        is_fragmented = len(wal.segments) > 2 * size / writer.SEGMENT_BYTES + SEGMENTS_SPARE
+        is_fragmented = len(wal.segments.finished) > 2 * size / writer.SEGMENT_BYTES + SEGMENTS_SPARE
         return is_fragmented or size > SIZE_RATIO * node.live_bytes() + writer.SEGMENT_BYTES / 2
 
     def _compact_segments(self) -> Iterator[None]:
@@ -172,9 +177,9 @@ class Compactor:
         wal = self._wal
         node = self._node
         while wal.failure is None and self._is_due():
-            if not wal.segments or wal.number == self._pass_end:
+            if not wal.segments.finished or wal.segments.active == self._pass_end:
                 wal.roll(node.segment_header())
-            if not wal.segments:
+            if not wal.segments.finished:
                 return  # there is no room for a header
             yield from self.compact_oldest()
 
@@ -185,7 +190,7 @@ class Compactor:
         """
         wal = self._wal
         node = self._node
-        number, size = wal.segments[0]
+        number, size = wal.segments.finished[0]
         fetching = wal.prefetch(number)
         while fetching.is_alive():
             fetching.join(STEP_S / 4)
@@ -206,7 +211,8 @@ class Compactor:
         has_warned = False
         while self._lacks_room(entries):
             self._waits_since_s = min(self._waits_since_s, time.monotonic())
-            if not has_warned and (has_warned := time.monotonic() >= self._waits_since_s + STUCK_S):
+            if not has_warned and time.monotonic() >= self._waits_since_s + STUCK_S:
+                has_warned = True
                 logger.warning("deletes free no space in %s until 20 MiB are free for compaction", self._wal.path)
             yield
         self._waits_since_s = inf
@@ -226,7 +232,7 @@ class Compactor:
         try:
             while True:
                 _, begin, body = next(records)
-                if end:
+                if end:  # the first record is the header
                     bodies.append(body)
                 end = begin + len(body)
                 if end - began >= BATCH_BYTES:

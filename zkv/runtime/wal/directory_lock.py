@@ -81,12 +81,18 @@ def check_format(path: Path) -> int:
     files = layout.segment_files(path).values()
     if any(file.suffix == layout.SUFFIXES[FORMAT] for file in files):
         found = FORMAT  # in a copy, the `format` file may predate a migration
+    elif version is not None:
+        found = version
+    elif files:
+        found = 2
     else:
-        found = version or (2 if files else FORMAT)
+        found = FORMAT
     if version is None:
         names = {file.name for file in path.iterdir() if file.suffix != TEMPORARY_SUFFIX}
         names -= {"format", "lock", INCOMPLETE, node_options.FILE_NAME, *VOLUME_ENTRIES}
-        if names and "extent" not in names and not (files and found == FORMAT):
+        has_new_segments = bool(files) and found == FORMAT
+        is_a_wal = "extent" in names or has_new_segments
+        if names and not is_a_wal:
             raise UsageError(
                 f"{path} is not a zkv data directory (it contains {min(names)}): choose another --data-dir"
             )

@@ -32,12 +32,12 @@ def rewrite_if_small(wal: WalWriter, node: WalPort) -> None:
     if not _is_worthwhile(wal, node):
         return
     until_s = time.monotonic() + LIMIT_S
-    first = wal.number + 1
+    first = wal.segments.active + 1
     wal.sync()  # an error below would prevent the sync of the last writes
     if wal.failure is None:
         wal.roll(node.segment_header())
-    if wal.number == first and _append_entries(wal, node, until_s):
-        wal.held = node.held_segments()
+    if wal.segments.active == first and _append_entries(wal, node, until_s):
+        wal.retired.held = node.held_segments()
         wal.retire(first)
 
 
@@ -48,7 +48,7 @@ def _is_worthwhile(wal: WalWriter, node: WalPort) -> bool:
     if wal.reserves.has_hidden_limit:  # the free space is unknown, and the copy could use up the reserve
         return False
     has_room = wal.free_bytes() - live_bytes >= LEAVE_FREE.copies_bytes
-    return has_room and wal.size() > SIZE_RATIO * live_bytes + MIN_HISTORY_BYTES
+    return has_room and wal.segments.size() > SIZE_RATIO * live_bytes + MIN_HISTORY_BYTES
 
 
 def _append_entries(wal: WalWriter, node: WalPort, until_s: float) -> bool:

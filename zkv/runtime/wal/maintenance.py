@@ -83,7 +83,9 @@ class Maintenance:
             return False
         if self._loader is not None and self._wal.room.backfill_bytes != 0:
             return True
-        return bool(self._work) and not self.compactor.is_waiting if self._trouble else self.compactor.is_busy
+        if self._trouble:
+            return self._work is not None and not self.compactor.is_waiting
+        return self.compactor.is_busy
 
     @property
     def is_waiting(self) -> bool:
@@ -111,7 +113,10 @@ class Maintenance:
         """Append the node's records, and return their size. No frame waits for them if `send_batches` is None."""
         wal = self._wal
         node = self._node
-        if self._trouble == PAUSED or not (records := node.take_records()):
+        if self._trouble == PAUSED:
+            return 0
+        records = node.take_records()
+        if not records:
             return 0
         try:
             location = wal.append(records, node.segment_header, both_reserves=both_reserves)
@@ -125,7 +130,9 @@ class Maintenance:
             if node.may_send_before_sync:
                 send_batches()
             wal.sync()
-        node.on_appended(location := None if wal.failure else location)
+        if wal.failure:
+            location = None
+        node.on_appended(location)
         if location is None:
             node.on_failure(self.report(self._now_ms))
         elif node.take_sync_request():
@@ -148,7 +155,8 @@ class Maintenance:
         """Append the records that wait if there seems to be room, or drop them if the node is excused."""
         wal = self._wal
         waited_ms = self._now_ms - self._attempt_ms
-        self._uses_both_reserves |= self._now_ms >= self._paused_ms + EXCUSE_MS
+        if self._now_ms >= self._paused_ms + EXCUSE_MS:
+            self._uses_both_reserves = True
         fits = waited_ms >= POLL_MS and wal.has_room(self._backlog_bytes, both_reserves=self._uses_both_reserves)
         if self._node.is_excused:
             wal.fail("the disk is full")
@@ -186,8 +194,10 @@ class Maintenance:
             self.compactor.abandon()
             wal.mark_incomplete()
             self._warn(f"cannot write the WAL in {wal.path}: {wal.failure}. The node serves from memory")
-        trouble = self._trouble or (FULL if room.is_full else "")
-        if trouble == FULL != self._report.trouble:
+        trouble = self._trouble
+        if not trouble and room.is_full:
+            trouble = FULL
+        if trouble == FULL and self._report.trouble != FULL:
             logger.warning("the disk of %s is full: writes are refused until there is space", wal.path)
         fields = (
             trouble,
@@ -209,16 +219,17 @@ class Maintenance:
         """Do a bounded amount of work. Called after a step of the core."""
         wal = self._wal
         self._now_ms = now_ms
-        self._uses_both_reserves &= wal.room.is_full
+        if not wal.room.is_full:
+            self._uses_both_reserves = False
         if self._trouble == PAUSED:
             self._resume()
         written_bytes = self._written_bytes
         self._written_bytes = 0
         if self._node.reads_values:
-            wal.pin()
+            wal.segments.pin()
         if wal.is_copy and not self._node.recovered.inherited:
             wal.unmark_copy()
-        wal.held = self._node.held_segments()
+        wal.retired.held = self._node.held_segments()
         self._loader = self._loader or self._node.load_from_segments(*self._readers)
         if self._loader is not None and self._trouble != PAUSED and wal.room.backfill_bytes != 0:
             written_bytes += self._load(self._loader)
@@ -289,8 +300,9 @@ class Maintenance:
             if not self._logged.startswith("cannot rewrite"):
                 self._warn(f"cannot rewrite the WAL in {wal.path} yet: {getattr(error, 'strerror', None) or error}")
             return
-        node.on_rewrite_started(wal.number)
-        self._trouble, self._work = REWRITING, self._rewrite(wal.number)
+        node.on_rewrite_started(wal.segments.active)
+        self._trouble = REWRITING
+        self._work = self._rewrite(wal.segments.active)
         self._pause_ms = min(2 * max(self._pause_ms, RETRY_MS), RETRY_MAX_MS)
 
     def _needed_bytes(self) -> int:
@@ -298,7 +310,9 @@ class Maintenance:
         live_bytes = self._node.live_bytes()
         if self._is_damaged:
             return live_bytes + writer.SEGMENT_BYTES
-        return live_bytes - self._wal.size() + APPEND_RESERVE_BYTES if self._node.has_unlogged else 0
+        if not self._node.has_unlogged:
+            return 0
+        return live_bytes - self._wal.segments.size() + APPEND_RESERVE_BYTES
 
     def _rewrite(self, first: int) -> Iterator[None]:
         """Replace the segments before number `first`, yielding between batches."""
@@ -320,7 +334,7 @@ class Maintenance:
     def _rewrite_in_place(self, first: int) -> Iterator[None]:
         wal = self._wal
         try:
-            while wal.segments and wal.segments[0][0] < first:
+            while wal.segments.finished and wal.segments.oldest() < first:
                 yield from self.compactor.compact_oldest()
         except UNREADABLE as error:
             self._is_damaged = True

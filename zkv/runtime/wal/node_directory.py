@@ -94,7 +94,10 @@ def _lock_matches(directory: Path, *, ignored: str = COPY_MARK) -> bool | None:
     lock = directory / "lock"
     try:
         recorded = lock.read_text(errors="replace").split()
-        return recorded[0].removeprefix(ignored) == str(lock.stat().st_ino) if recorded else None
+        if not recorded:
+            return None
+        recorded_inode = recorded[0].removeprefix(ignored)
+        return recorded_inode == str(lock.stat().st_ino)
     except FileNotFoundError:
         return None
 
@@ -149,7 +152,11 @@ def _open_wal(directory: Path) -> WalReader:
 
 
 def _set_asides(directory: Path) -> tuple[Path, ...]:
-    found = {int(number): file for file in directory.glob("damaged*") if (number := file.name[7:]).isdecimal()}
+    found = {}
+    for file in directory.glob("damaged*"):
+        number = file.name[len("damaged") :]
+        if number.isdecimal():
+            found[int(number)] = file
     return tuple(found[number] for number in sorted(found) if has_segments(found[number]))
 
 
@@ -245,9 +252,11 @@ def recover(directory: Path) -> list[str]:
                 file.rename(directory / file.name)
             sync_path(directory)
             done.append(f"restored the WAL that was set aside in {aside}")
-        elif problem := _problem(directory):
-            write_atomically(directory / INCOMPLETE, "")
-            done.append(f"{problem}; the readable records will be used")
+        else:
+            problem = _problem(directory)
+            if problem:
+                write_atomically(directory / INCOMPLETE, "")
+                done.append(f"{problem}; the readable records will be used")
     return done
 
 

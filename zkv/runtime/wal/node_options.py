@@ -41,6 +41,8 @@ def read_options(directory: Path) -> NodeOptions | None:
     """Return the options in a node's directory; None if they are missing or unreadable."""
     try:
         stored = json.loads((directory / FILE_NAME).read_bytes())
-        return NodeOptions(*(stored[name] for name in NodeOptions._fields)) if stored["version"] == VERSION else None
+        if stored["version"] != VERSION:
+            return None
+        return NodeOptions(*(stored[name] for name in NodeOptions._fields))
     except (OSError, ValueError, TypeError, LookupError):
         return None

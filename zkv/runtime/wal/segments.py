@@ -95,7 +95,10 @@ class Extent(NamedTuple):
 
     def packed(self) -> bytes:
         """Return the content of the file `extent`."""
-        return framed(_EXTENT.pack(self.first, *self.end) + _CLOSED * self.is_closed)
+        body = _EXTENT.pack(self.first, *self.end)
+        if self.is_closed:
+            body += _CLOSED
+        return framed(body)
 
 
 class Checkpoint(NamedTuple):
@@ -138,16 +141,19 @@ def segment_files(directory: Path) -> dict[int, Path]:
     directory that has both kinds and an unsupported format.
     """
     files = all_segment_files(directory)
-    old, new = (
-        {int(file.stem): file for file in files if file.suffix == SUFFIXES[wal_format]} for wal_format in (2, FORMAT)
-    )
+    old = {int(file.stem): file for file in files if file.suffix == SUFFIXES[2]}
+    new = {int(file.stem): file for file in files if file.suffix == SUFFIXES[FORMAT]}
     if not old or not new:
         return old or new
     if read_format(directory) == 2:
         return old
     # A segment is created in format 3 only after the migration, or by the rewrite of a WAL that failed during it.
     is_migrated = bool(_created_ns(new[max(new)])) and not (directory / INCOMPLETE).exists()
-    return new if is_migrated or old.keys() & new.keys() else dict(sorted((old | new).items()))
+    if is_migrated:
+        return new
+    if old.keys() & new.keys():  # a migration renames, so it never leaves a number in both formats
+        return new
+    return dict(sorted((old | new).items()))
 
 
 def open_segment(directory: Path, number: int) -> int:
@@ -197,12 +203,17 @@ def _bodies(file: Path) -> Generator[tuple[int, bytes], None, int]:
     with file.open("rb") as stream:
         size = os.fstat(stream.fileno()).st_size
         end = len(stream.read(PREDECESSOR.size))
-        while (begin := end + RECORD_HEADER.size) < size and len(
-            head := stream.read(RECORD_HEADER.size)
-        ) == RECORD_HEADER.size:
+        while end + RECORD_HEADER.size < size:
+            begin = end + RECORD_HEADER.size
+            head = stream.read(RECORD_HEADER.size)
+            if len(head) != RECORD_HEADER.size:
+                break
             length, checksum = RECORD_HEADER.unpack(head)
             # Reject empty records: the zeros that a power failure leaves would otherwise have a valid checksum.
-            if not 0 < length <= size - begin or zlib.crc32(body := stream.read(length)) != checksum:
+            if not 0 < length <= size - begin:
+                break
+            body = stream.read(length)
+            if zlib.crc32(body) != checksum:
                 break
             yield begin, body
             end = begin + length
@@ -211,6 +222,11 @@ def _bodies(file: Path) -> Generator[tuple[int, bytes], None, int]:
 
 def _is_checkpoint(body: bytes) -> bool:
     return len(body) == _CHECKPOINT.size and body.startswith(_CHECKPOINT_TAG)
+
+
+def _checkpoint_in(body: bytes) -> Checkpoint:
+    _, first, created_ns = _CHECKPOINT.unpack(body)
+    return Checkpoint(first, created_ns)
 
 
 def read_segment(number: int, file: Path) -> Generator[Record, None, int]:
@@ -229,16 +245,21 @@ def _readable_records(number: int, file: Path) -> Iterator[Record]:
     """Yield all valid records of a segment, except checkpoints, skipping over invalid ones."""
     content = file.read_bytes()
     at = PREDECESSOR.size
-    while (begin := at + RECORD_HEADER.size) < len(content):
+    while at + RECORD_HEADER.size < len(content):
+        begin = at + RECORD_HEADER.size
         length, checksum = RECORD_HEADER.unpack_from(content, at)
-        if 0 < length <= len(content) - begin and zlib.crc32(body := content[begin : begin + length]) == checksum:
-            if not _is_checkpoint(body):
-                yield number, begin, body
-            at = begin + length
-        elif candidate := _BODY_START.search(content, begin + 1):
-            at = candidate.start() - RECORD_HEADER.size
-        else:
+        if 0 < length <= len(content) - begin:
+            body = content[begin : begin + length]
+            if zlib.crc32(body) == checksum:
+                if not _is_checkpoint(body):
+                    yield number, begin, body
+                at = begin + length
+                continue
+        # The record is invalid, so its length does not say where the next one starts.
+        candidate = _BODY_START.search(content, begin + 1)
+        if candidate is None:
             return
+        at = candidate.start() - RECORD_HEADER.size
 
 
 def read_segments(directory: Path, numbers: range, skips_damage: bool) -> Iterator[Record]:
@@ -246,12 +267,16 @@ def read_segments(directory: Path, numbers: range, skips_damage: bool) -> Iterat
     for number in numbers:
         file = segment_files(directory).get(number)
         if skips_damage:
-            yield from _readable_records(number, file) if file else ()
-        elif file is None:
+            if file is not None:
+                yield from _readable_records(number, file)
+            continue
+        if file is None:
             raise WalDamaged(f"segment {number} of {directory} is missing")
-        elif (size := file.stat().st_size) > (end := (yield from read_segment(number, file))):
+        size = file.stat().st_size
+        end = yield from read_segment(number, file)
+        if end < size:
             raise WalDamaged(f"{file} is damaged at byte {end:,} of {size:,}")
-        elif number + 1 in numbers and _predecessor(directory, number + 1) != PREDECESSOR.pack(number, size):
+        if number + 1 in numbers and _predecessor(directory, number + 1) != PREDECESSOR.pack(number, size):
             raise WalDamaged(f"{file} was truncated")
 
 
@@ -281,7 +306,7 @@ def _scan(file: Path) -> _Scan:
     for begin, body in _bodies(file):
         end = begin + len(body)
         if _is_checkpoint(body):
-            checkpoint = Checkpoint(*_CHECKPOINT.unpack(body)[1:])
+            checkpoint = _checkpoint_in(body)
         else:
             has_header = True
     return _Scan(end, has_header, checkpoint)
@@ -290,7 +315,7 @@ def _scan(file: Path) -> _Scan:
 def _created_ns(file: Path) -> int:
     """Return when the WAL of this segment was created, or 0 if the segment does not record it."""
     for _, body in _bodies(file):
-        return int(_CHECKPOINT.unpack(body)[2]) if _is_checkpoint(body) else 0
+        return _checkpoint_in(body).created_ns if _is_checkpoint(body) else 0
     return 0
 
 
@@ -322,7 +347,8 @@ class WalReader:
             self.foreign += [self.files.pop(number) for number in list(self.files) if number > self.extent.last]
         elif self.files and not is_original:
             self._exclude_foreign()
-        self._select(self.extent.is_closed or (is_original and bool(self.extent.last)))
+        has_own_extent = is_original and bool(self.extent.last)
+        self._select(trusts_extent=self.extent.is_closed or has_own_extent)
 
     @property
     def ends_early(self) -> bool:
@@ -338,8 +364,10 @@ class WalReader:
         latest = max(created.values())
         last = max(number for number in created if created[number] == latest)
         for number, file in list(self.files.items()):
+            is_of_older_wal = 0 < created[number] < latest
             # Format 2 never follows format 3 in one WAL.
-            if 0 < created[number] < latest or (number > last and file.suffix == SUFFIXES[2]):
+            is_out_of_order = number > last and file.suffix == SUFFIXES[2]
+            if is_of_older_wal or is_out_of_order:
                 self.foreign.append(self.files.pop(number))
 
     def _select(self, trusts_extent: bool) -> None:
@@ -348,7 +376,12 @@ class WalReader:
         sizes = {number: file.stat().st_size for number, file in self.files.items()}
         if self.is_incomplete:
             checkpoints = (_scan(self.files[number]).checkpoint for number in reversed(sizes))
-            first, self.created_ns = next(filter(None, checkpoints), (extent.first if trusts_extent else 0, 0))
+            newest = next(filter(None, checkpoints), None)
+            if newest is not None:
+                first = newest.first
+                self.created_ns = newest.created_ns
+            else:
+                first = extent.first if trusts_extent else 0
             self.sizes = {number: size for number, size in sizes.items() if number >= first}
             return
         last, tail = self._synced_end(sizes) if trusts_extent else self._copied_end(sizes)
@@ -362,14 +395,17 @@ class WalReader:
             first = tail.checkpoint.first
         else:
             # Format 2. An extent that is newer than the copy may omit segments whose entries moved beyond its end.
-            first = extent.first if extent.last and (extent.last, extent.size) <= (last, tail.end) else 1
+            is_within_copy = extent.last != 0 and extent.end <= (last, tail.end)
+            first = extent.first if is_within_copy else 1
         self.sizes = {number: size for number, size in sizes.items() if first <= number < last}
         if tail.has_header:
             self.sizes[last] = tail.end
         elif extent.last and not self.gap:
             self.gap = self._describe(extent.last, 0)
-        if not self.gap and (missing := next((number for number in range(first, last) if number not in sizes), 0)):
-            self.gap = self._describe(missing, 0)
+        if not self.gap:
+            missing = next((number for number in range(first, last) if number not in sizes), 0)
+            if missing:
+                self.gap = self._describe(missing, 0)
 
     def _synced_end(self, sizes: dict[int, int]) -> tuple[int, _Scan]:
         """Return the number and scan of an original's last segment that continues its predecessors without a gap."""
@@ -399,16 +435,17 @@ class WalReader:
 
     def _is_torn(self, number: int, end: int, size: int) -> bool:
         """Return whether the bytes after `end` are at most one unfinished record, and not a corrupted one."""
-        if (number, end) < self.extent.end <= (number, size):
+        if (number, end) < self.extent.end <= (number, size):  # the invalid bytes had been synced
             return False
         with self.files[number].open("rb") as stream:
             stream.seek(max(end, PREDECESSOR.size))
             rest = stream.read()
-        return (
-            len(rest) < RECORD_HEADER.size
-            or RECORD_HEADER.unpack_from(rest)[0] > len(rest) - RECORD_HEADER.size
-            or not rest.strip(b"\0")
-        )
+        if len(rest) < RECORD_HEADER.size:  # the record's header is unfinished
+            return True
+        length, _ = RECORD_HEADER.unpack_from(rest)
+        if length > len(rest) - RECORD_HEADER.size:  # its body is unfinished
+            return True
+        return not rest.strip(b"\0")  # a power failure can leave zeros
 
     def _continues(self, number: int, size_before: int) -> bool:
         """Return whether a segment confirms the size of its predecessor, which detects truncation at a record
@@ -431,7 +468,9 @@ class WalReader:
                 yield from _readable_records(number, self.files[number])
                 continue
             end = yield from read_segment(number, self.files[number])
-            if end < size or (number + 1 in self.sizes and not self._continues(number + 1, size)):
+            if end < size:
+                raise WalDamaged(self._describe(number, end))
+            if number + 1 in self.sizes and not self._continues(number + 1, size):
                 raise WalDamaged(self._describe(number, end))
 
     def read_value(self, location: WalLocation) -> bytes:
@@ -451,8 +490,9 @@ class WalReader:
 def move_aside(directory: Path, files: Iterable[Path]) -> Path:
     """Move files into the next unused `damagedN` directory, and return its path."""
     number = 1
-    while (aside := directory / f"damaged{number}").exists():
+    while (directory / f"damaged{number}").exists():
         number += 1
+    aside = directory / f"damaged{number}"
     aside.mkdir()
     for file in files:
         file.rename(aside / file.name)

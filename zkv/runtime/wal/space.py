@@ -72,11 +72,17 @@ class WalReserves:
 
     def size(self, *, both: bool) -> int:
         """Return what is left of the reserve for appends, or of both."""
-        return self.appends.bytes + both * self.compaction.bytes
+        if both:
+            return self.appends.bytes + self.compaction.bytes
+        return self.appends.bytes
 
     def release(self, size: int, *, both: bool) -> bool:
         """Release room for a write of this size, or a part of it. Return False if it cannot fit."""
-        return size <= self.size(both=both) and ((both and self.compaction.release(size)) or self.appends.release(size))
+        if size > self.size(both=both):
+            return False
+        if both and self.compaction.release(size):
+            return True
+        return self.appends.release(size)
 
     def keep_if_needed(self) -> None:
         """Hold the space for appends and compaction until the next start, if that start might not find it."""

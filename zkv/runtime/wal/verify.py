@@ -72,9 +72,10 @@ def node_directories(path: Path) -> list[Path]:
     if is_node_directory(path):
         return [path]
     for parent in (path, path / "data"):
-        if parent.is_dir() and (
-            found := [directory for directory in parent.glob("*/") if _is_readable_node(directory)]
-        ):
+        if not parent.is_dir():
+            continue
+        found = [directory for directory in parent.glob("*/") if _is_readable_node(directory)]
+        if found:
             return sorted(found, key=lambda directory: natural_order(directory.name))
     dangling = link_problem(*sorted([*path.glob("server*"), *path.glob("data/server*")]))
     if dangling:
@@ -121,7 +122,8 @@ def _cut_short(directory: Path) -> str:
         return "the file `format` is missing or empty"
     number, file = max(wal.files.items())
     size = file.stat().st_size
-    is_possible_end = size == wal.sizes.get(number) or (size > 0 and size % PAGE_BYTES == 0)
+    ends_with_page = size > 0 and size % PAGE_BYTES == 0
+    is_possible_end = size == wal.sizes.get(number) or ends_with_page
     if (number, size) < wal.extent.end and not is_possible_end:
         return f"{file.name} is truncated at byte {size:,}"
     return ""
@@ -149,15 +151,14 @@ def coverage(nodes: Sequence[NodeReport], state_dir: Path) -> Coverage:
         # One (is complete, position, number of keys) for each directory that holds the data of a listed replica. It is
         # complete unless it may lack writes or the map says that its member had no working WAL. `max` therefore
         # prefers a complete copy, and then the highest position.
-        copies = [
-            (
-                not may_lack_writes and all(newest.members[boot].disk for boot in boots),
-                held.positions[number],
-                held.keys[number],
-            )
-            for held, may_lack_writes in opened
-            if number in held.positions and (boots := held.former_boots.intersection(shard.replicas))
-        ]
+        copies = []
+        for held, may_lack_writes in opened:
+            if number not in held.positions:
+                continue
+            boots = held.former_boots.intersection(shard.replicas)
+            if boots:
+                is_complete = not may_lack_writes and all(newest.members[boot].disk for boot in boots)
+                copies.append((is_complete, held.positions[number], held.keys[number]))
         if not copies:
             missing.append(number)
             continue

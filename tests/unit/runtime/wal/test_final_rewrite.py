@@ -12,7 +12,7 @@ from zkv.core.node.wal.rewrite import session_rows
 from zkv.core.protocol.messages import CopyReport
 from zkv.core.shardmap import shard_of
 from zkv.runtime.files.disk_watchdog import DiskWatchdog
-from zkv.runtime.wal import final_rewrite, writer
+from zkv.runtime.wal import final_rewrite, retired_segments, writer
 from zkv.runtime.wal.maintenance import Maintenance
 from zkv.runtime.wal.writer import WalWriter
 
@@ -40,12 +40,12 @@ class StoppingNode:
         wal, other = WalWriter(self.wal.path), Node("P", self.node.boot + 1, "tcp://P:2", disk=True)
         other.wal.recover(wal.records(), 0.0, newest=wal.newest_header())
         wal.close()
-        assert wal.is_intact
+        assert wal.previous.is_intact
         assert other.state.storage.store.tables == self.node.state.storage.store.tables
         assert other.state.storage.store.positions == self.node.state.storage.store.positions
         assert other.wal.held_segments() == self.node.wal.held_segments()
         assert session_rows(other.state) == session_rows(self.node.state)
-        return wal.size()
+        return wal.segments.size()
 
 
 @pytest.fixture
@@ -84,7 +84,7 @@ def test_failed_rewrite_at_a_stop_leaves_a_complete_wal(stopping, monkeypatch, c
 
 
 def test_segments_of_a_copy_that_became_stale_in_the_last_step_are_kept_but_not_replayed(stopping, monkeypatch):
-    monkeypatch.setattr(writer, "RETIRED_S", 0.0)
+    monkeypatch.setattr(retired_segments, "RETIRED_S", 0.0)
     node, storage = stopping.node, stopping.node.state.storage
     storage.set_aside(StaleCopy(CopyReport(0, storage.store.positions[0], 2, 1, node.boot, 0, False, False), 1))
     node.wal.repeat_header()

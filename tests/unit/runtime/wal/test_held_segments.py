@@ -19,7 +19,7 @@ def wal(tmp_path):
         for _ in range(3):
             wal.append(BODY, lambda: HEADER)
             wal.roll(HEADER)
-        wal.held = frozenset([HELD])
+        wal.retired.held = frozenset([HELD])
         wal.retire(4, keep=False)
         wal.check()
         yield wal
@@ -32,7 +32,7 @@ def bodies(wal, skips_damage=False):
 def test_retired_segments_are_deleted_only_when_they_are_no_longer_held(wal):
     assert list(segment_files(wal.path)) == [1, 2, 4]
     assert bodies(wal) == [HEADER, BODY] * 2
-    wal.held = frozenset()
+    wal.retired.held = frozenset()
     wal.check()
     assert list(segment_files(wal.path)) == [4]
 

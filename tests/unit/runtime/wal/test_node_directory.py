@@ -18,7 +18,7 @@ from zkv.core.disk_room import LEAVE_FREE
 from zkv.core.node.entries import is_tombstone
 from zkv.core.node.node import Node
 from zkv.errors import UsageError, ZkvError
-from zkv.runtime.wal import compaction, maintenance, node_directory, writer
+from zkv.runtime.wal import compaction, extent_file, maintenance, node_directory, writer
 from zkv.runtime.wal.maintenance import Maintenance
 from zkv.runtime.wal.segments import read_extent, segment_files
 from zkv.runtime.wal.writer import WalWriter
@@ -55,7 +55,7 @@ class WalNode:
 def start(tmp_path, monkeypatch):
     monkeypatch.setattr(writer, "SEGMENT_BYTES", 4000)
     monkeypatch.setattr(writer, "SYNC_S", 0.01)
-    monkeypatch.setattr(writer, "PROBE_S", 0.01)
+    monkeypatch.setattr(extent_file, "PROBE_S", 0.01)
     nodes = []
 
     def started(name="node", **options):
@@ -93,7 +93,11 @@ def replayed(path):
     with closing(WalWriter(path)) as wal:
         node = Node("P", 2**40, "tcp://P:2", disk=True)
         node.wal.recover(
-            wal.records(), 0.0, newest=wal.newest_header(), whole=wal.is_intact, is_incomplete=wal.is_incomplete
+            wal.records(),
+            0.0,
+            newest=wal.newest_header(),
+            whole=wal.previous.is_intact,
+            is_incomplete=wal.is_incomplete,
         )
         wal.begin(node.wal.segment_header())
     return node.state.storage.store.tables
@@ -237,7 +241,7 @@ def test_copy_listed_before_compaction_has_all_earlier_writes(start, tmp_path, e
     copy = copy_files(node.path, tmp_path / "copy", ["extent"] * (extent == "older"))
     node.write(100, keys=20)
     names, before = [file.name for file in segment_files(node.path).values()], node.entries()
-    while node.wal.segments[0][0] <= int(names[-1][:8]) if node.wal.segments else True:
+    while node.wal.segments.finished[0][0] <= int(names[-1][:8]) if node.wal.segments.finished else True:
         node.write(10, keys=5)
     killed(node)
     copy_files(node.path, copy, [*names, "format", "lock", *["extent"] * (extent == "newer")])
@@ -278,7 +282,7 @@ def test_retired_segments_are_deleted_when_space_is_short(start, monkeypatch) ->
     node = start()
     node.write(200, keys=5)
     # Compaction waits for a prefetch thread, and advances only in steps.
-    eventually(lambda: not node.step() and 1 not in dict(node.wal.segments), "the first segment is retired")
+    eventually(lambda: not node.step() and 1 not in dict(node.wal.segments.finished), "the first segment is retired")
     assert (node.path / "00000001.wal").exists()
     monkeypatch.setattr(node.wal, "free_bytes", lambda: LEAVE_FREE.copies_bytes)
     eventually(lambda: not (node.path / "00000001.wal").exists(), "it is deleted")
@@ -426,7 +430,9 @@ def test_nearly_full_disk_is_reported_until_there_is_space(start, monkeypatch) -
 def without_room(node, patch):
     """Let the appends to a node's WAL fail with ENOSPC."""
     write = os.write
-    patch.setattr(os, "write", lambda fd, data: (failing(errno.ENOSPC) if fd == node.wal._fd else write)(fd, data))
+    patch.setattr(
+        os, "write", lambda fd, data: (failing(errno.ENOSPC) if fd == node.wal.segments.fd else write)(fd, data)
+    )
 
 
 def test_append_without_room_waits_and_needs_no_rewrite(start, monkeypatch) -> None:
@@ -437,7 +443,7 @@ def test_append_without_room_waits_and_needs_no_rewrite(start, monkeypatch) -> N
         node.write(1)
         assert (node.step(), node.bench.delete("P", "key1").status) == ("paused", "BUSY")
     eventually(lambda: not node.step(), "it has resumed")
-    assert (node.wal.is_incomplete, node.wal.number) == (False, 1)
+    assert (node.wal.is_incomplete, node.wal.segments.active) == (False, 1)
     assert replayed(stopped(node)) == node.entries()
 
 
@@ -448,8 +454,8 @@ def test_failed_wal_on_a_short_disk_is_repaired_without_a_second_copy(start, mon
     node.bench.put("P", ["key1", "key9999"], ["changed", "added"])
     node.bench.delete("P", ["key2"])
     node.wal.fail("the disk is full")
-    sizes = [node.wal.size()]
-    eventually(lambda: sizes.append(node.wal.size()) or not node.step(), "it is repaired")
+    sizes = [node.wal.segments.size()]
+    eventually(lambda: sizes.append(node.wal.segments.size()) or not node.step(), "it is repaired")
     assert max(sizes) < sizes[0] + 2 * writer.SEGMENT_BYTES
     assert not node_directory.inspect(stopped(node)).is_incomplete
     expected = [{key: entry for key, entry in table.items() if not is_tombstone(entry)} for table in node.entries()]

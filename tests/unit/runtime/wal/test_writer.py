@@ -20,7 +20,7 @@ from zkv.core.node.node import Node
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.wire import Malformed
 from zkv.errors import UsageError
-from zkv.runtime.wal import compaction, directory_lock, writer
+from zkv.runtime.wal import compaction, directory_lock, retired_segments, writer
 from zkv.runtime.wal.compaction import Compactor
 from zkv.runtime.wal.maintenance import Maintenance
 from zkv.runtime.wal.segments import WalDamaged
@@ -191,8 +191,8 @@ def test_copied_directory_is_detected(tmp_path: Path) -> None:
     written(tmp_path / "one", b"record")
     shutil.copytree(tmp_path / "one", tmp_path / "two")
     copy, original = WalWriter(tmp_path / "two"), WalWriter(tmp_path / "one")
-    assert (copy.is_copy, copy.is_intact) == (True, False)
-    assert (original.is_copy, original.is_intact) == (False, True)
+    assert (copy.is_copy, copy.previous.is_intact) == (True, False)
+    assert (original.is_copy, original.previous.is_intact) == (False, True)
     copy.close()
     original.close()
     (tmp_path / "two" / "lock").unlink()  # as earlier releases advised
@@ -211,7 +211,7 @@ def test_wal_is_intact_after_reboot_only_with_disk_durability(tmp_path: Path, mo
             patch.setattr(directory_lock, "_machine_boot_id", lambda: "later")
             WalWriter(path).close()  # a run that exits during replay
             wal = WalWriter(path)
-            assert wal.is_intact == whole
+            assert wal.previous.is_intact == whole
             wal.close()
 
 
@@ -237,7 +237,7 @@ def test_append_on_full_disk_is_undone_and_can_be_repeated(tmp_path, monkeypatch
     write = os.write
 
     def write_five_bytes(fd, record):
-        if fd != wal._fd:
+        if fd != wal.segments.fd:
             return write(fd, record)
         if len(record) < 8:
             raise OSError(errno.ENOSPC, "No space left on device")
@@ -256,7 +256,7 @@ def test_compaction_bounds_wal_size_and_keeps_all_entries(tmp_path: Path, monkey
     """Keys are overwritten and deleted repeatedly, and then recovered."""
     monkeypatch.setattr(writer, "SEGMENT_BYTES", 20_000)
     monkeypatch.setattr(writer, "SYNC_S", 0.01)
-    monkeypatch.setattr(writer, "RETIRED_S", 0.0)
+    monkeypatch.setattr(retired_segments, "RETIRED_S", 0.0)
     bench = Bench(s="P", t="P")
     node = bench.node("P")
     enable_wal(node)
@@ -304,7 +304,7 @@ def test_compaction_keeps_up_with_small_writes(tmp_path: Path, monkeypatch: pyte
         assert body is not None
         wal.append(body, node.wal.segment_header)
         compactor.step(len(body), 1000.0 * step)
-        sizes.append(wal.size())
+        sizes.append(wal.segments.size())
     wal.close()
     assert max(sizes) < 2 * node.wal.live_bytes() + writer.SEGMENT_BYTES
 

@@ -1,0 +1,82 @@
+"""Find out what earlier runs have left in a data directory, and prepare those files for the run that starts."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Iterator
+
+from zkv.runtime.files.atomic import sync_path
+from zkv.runtime.wal.directory import WalDirectory
+from zkv.runtime.wal.retired_segments import RetiredSegments
+from zkv.runtime.wal.segments import COPY_MARK, FORMAT, Record, WalReader
+
+logger = logging.getLogger("zkv.node")
+
+
+class PreviousRun:
+    """The state in which a starting node has found its locked directory. Raises OSError."""
+
+    def __init__(self, directory: WalDirectory) -> None:
+        self._directory = directory
+        inode, machine, _ = directory.lock.identity()
+        signature = directory.lock.signature()
+        # A part that the last run has not written is empty here, and equals nothing below.
+        signed_inode = signature[0] if signature else ""
+        signed_machine = signature[1] if len(signature) > 1 else ""
+        signed_durability = signature[2] if len(signature) == 3 else ""
+
+        self.is_copy = bool(signature) and signed_inode != inode
+        """Whether this directory has data that was copied from another one, whose node may still be running."""
+        self.has_run_here = signed_inode in (inode, COPY_MARK + inode)
+        """Whether a node wrote these very files."""
+        self.reader = WalReader(directory.path, is_original=self.has_run_here)
+        """The segments to replay."""
+        self.is_restored = bool(self.reader.files) and not self.has_run_here and not self.is_copy
+        """Whether the directory is a copy that has been adopted since its last use."""
+
+        has_own_extent = self.has_run_here and bool(self.reader.extent.last)
+        self.has_crashed: bool | None = None
+        """Whether the previous run ended without closing the WAL, or None if the directory does not show that."""
+        if has_own_extent and directory.format == FORMAT:  # format 2 does not mark a clean stop
+            self.has_crashed = not self.reader.extent.is_closed
+
+        self.is_intact = True
+        """Whether every write of earlier runs is present: the machine has not rebooted, or every write was synced."""
+        if self.reader.files:
+            is_synced = signed_machine == machine or signed_durability == "disk"
+            self.is_intact = has_own_extent and is_synced and not self.reader.is_incomplete
+
+    def clean_up(self, last: int, read: Callable[[int], Iterator[Record]], retired: RetiredSegments) -> None:
+        """Make the files match what was replayed: truncate a torn write, and retire the segments that are not needed.
+
+        `last` is the last segment that was replayed, and `read` yields the records of a segment.
+        """
+        directory = self._directory
+        found = self.reader
+        if found.ends_early:
+            logger.warning(
+                "%s is a copy that ends before its recorded extent; this is normal if it was taken during writes",
+                directory.path,
+            )
+        # Later segments were never synced, or a backup was unpacked over them. They are kept if they hold anything.
+        later = [file for number, file in found.files.items() if number > last and any(read(number))]
+        directory.move_aside(found.foreign + later)
+        if directory.format == FORMAT:
+            directory.rename_segments()
+        for number, found_file in found.files.items():
+            if found_file in later:
+                continue
+            file = directory.file(number)
+            size = file.stat().st_size
+            if number > last:
+                logger.info("deleting %s, which was never synced", file)
+                file.unlink()
+            elif number not in found.sizes:
+                retired.add(number, size, keep=True)
+            else:
+                if size > found.sizes[number]:
+                    logger.info("truncating the unfinished end of %s at byte %d", file, found.sizes[number])
+                    os.truncate(file, found.sizes[number])
+                if number >= found.extent.last or not self.is_intact:
+                    sync_path(file)  # a killed process or a copy may have left it in the page cache
