@@ -32,10 +32,16 @@ def own_address(seen: str, hosts: Sequence[str], *, is_exposed: bool = False, ip
     `is_exposed` says that the process should be reachable from outside even if all `hosts` mean loopback. `ipv6` says
     whether an IPv6 address may replace `seen`.
     """
-    if not _means_loopback(seen) or (all(map(_means_loopback, hosts)) and not is_exposed):
+    if not _means_loopback(seen):
+        return seen
+    if all(map(_means_loopback, hosts)) and not is_exposed:  # the user has asked for loopback
         return seen
     candidates = [route.own for route in _routes([*hosts, *_OUTSIDE])] + interface_addresses()
-    return next((own for own in candidates if not _means_loopback(own) and (ipv6 or ":" not in own)), seen)
+    for own in candidates:
+        is_allowed = ipv6 or ":" not in own
+        if not _means_loopback(own) and is_allowed:
+            return own
+    return seen
 
 
 def own_host(*, ipv6: bool) -> str:

@@ -51,12 +51,14 @@ class Partition:
 
     def separates(self, name: str, other: str) -> bool:
         """Return whether the two processes are on opposite sides."""
-        return (name in self.names and self._is_on_other_side(other)) or (
-            other in self.names and self._is_on_other_side(name)
-        )
+        if name in self.names and self._is_on_other_side(other):
+            return True
+        return other in self.names and self._is_on_other_side(name)
 
     def _is_on_other_side(self, name: str) -> bool:
-        return name not in self.names if self.apart_from is None else name in self.apart_from
+        if self.apart_from is None:
+            return name not in self.names
+        return name in self.apart_from
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +82,9 @@ class PartitionTable:
         """
         if self.separates(name, MANAGER):
             return False
-        return None if any(self.separates(name, other) for other in self.boots.values()) else True
+        if any(self.separates(name, other) for other in self.boots.values()):
+            return None
+        return True
 
     def to_json(self) -> str:
         """Return the text of the file."""

@@ -49,7 +49,8 @@ class Termination:
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         self.requested = True
-        self.is_interrupt |= number == signal.SIGINT
+        if number == signal.SIGINT:
+            self.is_interrupt = True
 
     def check(self) -> None:
         """Raise Terminated if a signal has arrived."""

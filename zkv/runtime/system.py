@@ -133,7 +133,8 @@ def private_file(content: bytes) -> Iterator[str]:
         try:
             descriptor = os.memfd_create("zkv")
             stack.callback(os.close, descriptor)
-            os.stat(path := path_of_descriptor(descriptor))
+            path = path_of_descriptor(descriptor)
+            os.stat(path)
         except (AttributeError, OSError):
             file = stack.enter_context(tempfile.NamedTemporaryFile(prefix="zkv-key-"))
             descriptor = file.fileno()
@@ -154,7 +155,10 @@ def clock_id() -> str:
     """Return a string that is equal in two processes only if they share the same BOOT_CLOCK; "" if unknown."""
     # A time namespace, as in a restored container, shifts the clock within one boot.
     boot = boot_id()
-    return boot and " ".join([boot, *(_read_proc("self/timens_offsets") or "").split()])
+    if not boot:
+        return ""
+    offsets = _read_proc("self/timens_offsets") or ""
+    return " ".join([boot, *offsets.split()])
 
 
 def wall_us() -> int:
@@ -162,7 +166,8 @@ def wall_us() -> int:
     if hasattr(time, "CLOCK_TAI"):
         with suppress(OSError):
             # The coarse clock moves in steps of milliseconds. CLOCK_TAI is precise, but whole seconds ahead of it.
-            coarse_ns, tai_ns = time.clock_gettime_ns(_CLOCK_REALTIME_COARSE), time.clock_gettime_ns(time.CLOCK_TAI)
+            coarse_ns = time.clock_gettime_ns(_CLOCK_REALTIME_COARSE)
+            tai_ns = time.clock_gettime_ns(time.CLOCK_TAI)
             return (tai_ns - round(tai_ns - coarse_ns, -9)) // 1000
     return time.clock_gettime_ns(time.CLOCK_REALTIME) // 1000
 
@@ -186,7 +191,9 @@ def network_id() -> str:
     """Return a string that is unique to this boot and to the network namespace of this thread; "" if unknown."""
     try:
         boot = boot_id()
-        return boot and f"{boot} {os.stat('/proc/thread-self/ns/net').st_ino}"
+        if not boot:
+            return ""
+        return f"{boot} {os.stat('/proc/thread-self/ns/net').st_ino}"
     except OSError:
         return ""
 
@@ -195,15 +202,17 @@ def interface_addresses() -> list[str]:
     """Return the IPv4 address of each connected interface, and then the global IPv6 addresses; [] if unknown."""
     found = []
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        for _, name in sorted(socket.if_nameindex()) if sys.platform == "linux" else ():
+        interfaces = sorted(socket.if_nameindex()) if sys.platform == "linux" else []
+        for _, name in interfaces:
             request = struct.pack("40s", os.fsencode(name))  # a `struct ifreq`
             with suppress(OSError):  # the interface has no address
-                if struct.unpack_from("16xH", fcntl.ioctl(probe, _SIOCGIFFLAGS, request))[0] & _IFF_RUNNING:
+                (flags,) = struct.unpack_from("16xH", fcntl.ioctl(probe, _SIOCGIFFLAGS, request))
+                if flags & _IFF_RUNNING:
                     (packed,) = struct.unpack_from("20x4s", fcntl.ioctl(probe, _SIOCGIFADDR, request))
                     found.append(socket.inet_ntoa(packed))
-    for address, _index, _prefix, scope, *_rest in map(
-        str.split, (_read_proc("thread-self/net/if_inet6") or "").splitlines()
-    ):
+    ipv6_table = _read_proc("thread-self/net/if_inet6") or ""
+    for line in ipv6_table.splitlines():
+        address, _index, _prefix, scope, *_rest = line.split()
         if scope == _GLOBAL_SCOPE:
             found.append(socket.inet_ntop(socket.AF_INET6, bytes.fromhex(address)))
     return found
@@ -213,10 +222,18 @@ def is_listened_on(port: int) -> bool:
     """Return whether a process in this network namespace listens on a TCP port; True if that is unknown."""
     tcp4 = _read_proc("thread-self/net/tcp")
     tcp6 = _read_proc("thread-self/net/tcp6")
-    if tcp4 is None or (tcp6 is None and os.path.exists("/proc/thread-self/net/tcp6")):
+    if tcp4 is None:
         return True
-    rows = map(str.split, (tcp4 + (tcp6 or "")).splitlines())
-    return any(len(row) < 4 or (row[3] == _TCP_LISTEN and row[1].endswith(f":{port:04X}")) for row in rows)
+    if tcp6 is None and os.path.exists("/proc/thread-self/net/tcp6"):  # the table exists, but is unreadable
+        return True
+    for line in (tcp4 + (tcp6 or "")).splitlines():
+        row = line.split()
+        if len(row) < 4:  # the format is unknown
+            return True
+        _slot, local_address, _remote_address, state = row[:4]
+        if state == _TCP_LISTEN and local_address.endswith(f":{port:04X}"):
+            return True
+    return False
 
 
 def tcp_info(connection: socket.socket, length: int) -> bytes:
@@ -264,17 +281,20 @@ def start_time_of(pid: int) -> str | None:
         import subprocess
 
         with suppress(OSError):
-            command, plain = ["ps", "-o", "lstart=", "-p", str(pid)], os.environ | {"LC_ALL": "C", "TZ": "UTC"}
-            return (
-                subprocess.run(command, env=plain, capture_output=True, text=True, check=False).stdout.strip() or None
-            )
+            command = ["ps", "-o", "lstart=", "-p", str(pid)]
+            plain = os.environ | {"LC_ALL": "C", "TZ": "UTC"}
+            finished = subprocess.run(command, env=plain, capture_output=True, text=True, check=False)
+            return finished.stdout.strip() or None
     try:
         stat = Path(f"/proc/{pid}/stat").read_bytes()
     except (FileNotFoundError, ProcessLookupError, PermissionError):
         return None
     # The second field is the name in parentheses, which may contain anything. The 22nd is the start time in ticks.
     fields = stat.rpartition(b")")[2].split()
-    return None if fields[0] in (b"Z", b"X") else fields[19].decode()
+    state = fields[0]
+    if state in (b"Z", b"X"):  # a zombie, or dead
+        return None
+    return fields[19].decode()
 
 
 def signal_process(pid: int, start_time: str | None, number: int) -> bool:

@@ -71,10 +71,13 @@ class Workers:
             return
         is_new = key not in self._queue
         self._queue[key] = job
-        # For a new key, start a thread if a slot is free, unless more than `THREADS` jobs are queued: threads were
-        # started for the earlier jobs, although they may not have claimed their slots yet. For a key that was already
-        # queued, start a thread only if no slot is claimed.
-        if (len(self._slots) < THREADS and len(self._queue) <= THREADS) if is_new else not self._slots:
+        if is_new:
+            # Start a thread if a slot is free, unless more than `THREADS` jobs are queued: threads were started for
+            # the earlier jobs, although they may not have claimed their slots yet.
+            needs_thread = len(self._slots) < THREADS and len(self._queue) <= THREADS
+        else:
+            needs_thread = not self._slots
+        if needs_thread:
             # If no thread can be started, the next `submit` tries again.
             start_job(partial(_work, self._queue, self._running, self._slots))
 

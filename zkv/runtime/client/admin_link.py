@@ -163,7 +163,9 @@ class AdminLink:
         """
         endpoints = {int(node["boot"], 16): node["endpoint"] for node in status["nodes"] if node["state"] == "up"}
         requests = {boot: encode(StatusPull(census_age_ms), 0, random_id(), boot, 0) for boot in endpoints}
-        replies = self._request_each(endpoints, requests, (wire.STATUS,), self._timeout_s if wait_s is None else wait_s)
+        if wait_s is None:
+            wait_s = self._timeout_s
+        replies = self._request_each(endpoints, requests, (wire.STATUS,), wait_s)
         return {f"{boot:016x}": _parse(partial(read, Status), reply).report for boot, reply in replies.items()}
 
     def standbys(self, status: dict[str, Any]) -> list[dict[str, str]]:
@@ -206,7 +208,10 @@ class AdminLink:
                 links.open(address, endpoint)
                 links.send(address, requests[address])
         found: dict[int, bytes] = {}
-        while len(found) < len(endpoints) and (left_s := deadline - now_s()) > 0:
+        while len(found) < len(endpoints):
+            left_s = deadline - now_s()
+            if left_s <= 0:
+                break
             replies: list[tuple[Address, bytes]] = []
             links.refresh_addresses()
             links.drain(links.poller.poll(_ms(min(left_s, _PROBE_S))), replies)
@@ -272,11 +277,15 @@ class AdminLink:
             try:
                 return with_retries(lambda: self.ask(verb, **args))
             except AdminRefused:
-                if self._sends - sends > 1 and (answer := with_retries(recover)) is not None:
-                    return answer
+                was_resent = self._sends - sends > 1
+                if was_resent:
+                    answer = with_retries(recover)
+                    if answer is not None:
+                        return answer
                 raise
         except ZkvError as error:
-            error.outcome_unknown |= not isinstance(error, AdminRefused | AccessDenied)
+            if not isinstance(error, AdminRefused | AccessDenied):
+                error.outcome_unknown = True
             raise
 
     def _nodes_named(self, name: str) -> dict[str, dict[str, Any]]:
@@ -292,14 +301,18 @@ class AdminLink:
         node = next((node for node in self._nodes_named(name).values() if node["state"] == "up"), None)
 
         def recover() -> dict[str, Any] | None:
-            if node is None or (node["draining"] and not force):
+            if node is None:
+                return None
+            if node["draining"] and not force:  # it was draining before the request
                 return None
             now = self._nodes_named(name).get(node["boot"])
             if now is not None and not now["draining"]:
                 return None
             return {"name": name, "shards": node["primaries"] + node["backups"], "bytes": node["bytes"]}
 
-        return {**self._request_change("drain", recover, name=name, force=force), "boot": node and node["boot"]}
+        answer = self._request_change("drain", recover, name=name, force=force)
+        boot = None if node is None else node["boot"]
+        return {**answer, "boot": boot}
 
     def join(self, name: str) -> dict[str, Any]:
         """Cancel a drain and return {"name"}. Raises the same errors as `ask`."""
@@ -307,7 +320,8 @@ class AdminLink:
 
         def recover() -> dict[str, Any] | None:
             now = self._nodes_named(name)
-            return {"name": name} if any(boot in now and not now[boot]["draining"] for boot in boots) else None
+            has_joined = any(boot in now and not now[boot]["draining"] for boot in boots)
+            return {"name": name} if has_joined else None
 
         return self._request_change("join", recover, name=name)
 
@@ -354,11 +368,12 @@ class AdminLink:
 
         Raises the same errors as `ask`.
         """
-        last = self.events(limit=0)[1]
+        _, last = self.events(limit=0)
         requested = None if shards is None else sorted(set(shards))
 
         def recover() -> dict[str, Any] | None:
-            resets = [(event["first"], event["shards"]) for event in self.events(last)[0] if event["kind"] == "reset"]
+            events, _ = self.events(last)
+            resets = [(event["first"], event["shards"]) for event in events if event["kind"] == "reset"]
             if requested and (requested[0], len(requested)) in resets:
                 return {"reset": requested}
             if resets:
@@ -366,9 +381,8 @@ class AdminLink:
                 raise Unavailable(text, outcome_unknown=True)
             return None
 
-        numbers: list[int] = self._request_change("reset", recover, shards=None if shards is None else list(shards))[
-            "reset"
-        ]
+        listed = None if shards is None else list(shards)
+        numbers: list[int] = self._request_change("reset", recover, shards=listed)["reset"]
         return numbers
 
     def adopt(
@@ -384,7 +398,7 @@ class AdminLink:
         None selects all lost shards that have a copy. If `confirmed` is the result of a dry run, the manager refuses to
         adopt any other copies. Raises the same errors as `ask`.
         """
-        last = self.events(limit=0)[1]
+        _, last = self.events(limit=0)
         args = {
             "shards": None if shards is None else list(shards),
             "name": name,
@@ -393,12 +407,16 @@ class AdminLink:
         }
 
         def recover() -> None:
-            if any(event["kind"] == "adopted" for event in self.events(last)[0]):
+            events, _ = self.events(last)
+            if any(event["kind"] == "adopted" for event in events):
                 text = "the manager's reply was lost, but some shards have been adopted: see `zkv admin events`"
                 raise Unavailable(text, outcome_unknown=True)
 
         for _ in range(_ADOPT_TRIES):
-            answer = self.ask("adopt", **args) if dry_run else self._request_change("adopt", recover, **args)
+            if dry_run:
+                answer = self.ask("adopt", **args)
+            else:
+                answer = self._request_change("adopt", recover, **args)
             if "copies" in answer:
                 return list(answer["copies"])
             time.sleep(_ADOPT_PAUSE_S)
@@ -483,13 +501,17 @@ class AdminLink:
                     if absent is not None and now_s() >= absent_at:
                         trouble = trouble or self._links.leaders.no_leader_reason or absent
                         break
-                    resend_s, resend_at, probe_at = _RESEND_S, 0.0, now_s() + _PROBE_S
+                    resend_s = _RESEND_S
+                    resend_at = 0.0
+                    probe_at = now_s() + _PROBE_S
                 links = self._links
                 if now >= resend_at or links.manager_changed:
                     links.drop_queued(lambda address: address == MANAGER)
                     links.send(MANAGER, frame)
                     self._sends += 1
-                    links.manager_changed, resend_at, resend_s = False, now + resend_s, 2 * resend_s
+                    links.manager_changed = False
+                    resend_at = now + resend_s
+                    resend_s *= 2
                 links.find_leader()
                 links.refresh_addresses()
                 had_no_leader = bool(links.leaders.no_leader_reason)

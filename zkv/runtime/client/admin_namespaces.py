@@ -24,7 +24,8 @@ def policy_changes(quota: int | str | None, eviction: str | None) -> dict[str, A
     """Return the fields of a `Policy` that these arguments change. None changes nothing. Raises SettingError."""
     changes: dict[str, Any] = {}
     if quota is not None:
-        size = changes["quota_bytes"] = None if quota == NO_QUOTA else as_bytes(quota)
+        size = None if quota == NO_QUOTA else as_bytes(quota)
+        changes["quota_bytes"] = size
         if size is not None and size < MIN_MEMORY_BYTES:
             advice = f"did you mean {size}MiB?" if size else f"the value {NO_QUOTA} removes a quota"
             raise SettingError(f"a quota of {size} bytes is too small: {advice}")

@@ -57,7 +57,8 @@ class TableAdmin:
             if progress["version"] < made["version"]:
                 raise Unavailable("the manager has restarted without this change: repeat the command")
         except ZkvError as error:
-            error.outcome_unknown |= not isinstance(error, AdminRefused | AccessDenied)
+            if not isinstance(error, AdminRefused | AccessDenied):
+                error.outcome_unknown = True
             raise
         return _unconfirmed(progress)
 

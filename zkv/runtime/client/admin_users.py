@@ -16,11 +16,13 @@ from zkv.runtime.transport.secret import Secret
 
 def grants_of(read: Iterable[str], write: Iterable[str]) -> dict[str, bool]:
     """Return the grants for these namespaces, where "" stands for the keys without one. Raises SettingError."""
-    return {
-        name if name == UNNAMED else checked_namespace(name): writes
-        for names, writes in ((read, False), (write, True))
-        for name in ([names] if isinstance(names, str) else names)
-    }
+    grants = {}
+    for given, writes in ((read, False), (write, True)):
+        names = [given] if isinstance(given, str) else given
+        for name in names:
+            namespace = name if name == UNNAMED else checked_namespace(name)
+            grants[namespace] = writes
+    return grants
 
 
 class UserAdmin(TableAdmin):

@@ -53,8 +53,12 @@ def _matches_processes(status: Mapping[str, Any], processes: Iterable[Mapping[st
     for process in processes:
         state = states.get(process["boot"])
         heard = process.get("heard") if process["up"] else False
-        # If `heard` is unknown, the manager need only list the node, in any state.
-        if state is None if heard is None else (state == "up") is not heard:
+        is_up = state == "up"
+        if heard is None:
+            # It is unknown whether the node is heard, so the manager need only list it, in any state.
+            if state is None:
+                return False
+        elif is_up is not heard:
             return False
     return True
 
@@ -161,7 +165,11 @@ def poll_until_stoppable(link: AdminLink, name: str) -> Iterator[int]:
     settings = link.settings()
     if not _is_draining(link.map(), name):
         link.drain(name)
-    while needing := shards_needing(shard_map := link.map(), name, settings):
+    while True:
+        shard_map = link.map()
+        needing = shards_needing(shard_map, name, settings)
+        if not needing:
+            return
         if not _is_draining(shard_map, name):
             raise Unavailable(f"the drain of {name} was cancelled, and {needing} shards still need the node")
         staying = sum(member.state == UP and not member.draining for member in shard_map.members.values())
@@ -181,9 +189,10 @@ def wait_for_census(link: AdminLink, status: dict[str, Any], timeout_s: float) -
     """Ask the nodes for a new census, wait up to `timeout_s` for it, and return their replies by boot id."""
     replies = dict(link.timings(status, census_age_ms=0))
     deadline_s = time.monotonic() + timeout_s
-    while (left_s := deadline_s - time.monotonic()) > 0 and (
-        counting := [node for node in status["nodes"] if _is_counting(replies.get(node["boot"], {}).get("top"))]
-    ):
+    while (left_s := deadline_s - time.monotonic()) > 0:
+        counting = [node for node in status["nodes"] if _is_counting(replies.get(node["boot"], {}).get("top"))]
+        if not counting:
+            break
         time.sleep(POLL_S)
         newer = link.timings({"nodes": counting}, min(left_s, 1.0), census_age_ms=_ANY_AGE_MS)
         replies |= {boot: reply for boot, reply in newer.items() if reply.get("top")}

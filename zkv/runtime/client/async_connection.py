@@ -149,12 +149,16 @@ class AsyncConnection(BaseConnection):
             raise UsageError(TOO_MANY_CALLS)
         call.handle = handle
         call.waiter = loop.create_future()  # before `submit`, so an interrupt leaves no call without a waiter
-        if not (self._scheduled or self.is_batching) and (request := core.send_fast(call, now_ms())) is not None:
+        request = None
+        if not (self._scheduled or self.is_batching):  # `expects_more`, inlined for speed
+            request = core.send_fast(call, now_ms())
+        if request is not None:
+            peer, frame = request
             links = self.links
-            connections = len(self.links.direct.by_fd)
-            if type(request[0]) is not DirectPeer:
-                links.want_direct(*request)
-            links.send(*request)
+            connections = len(links.direct.by_fd)
+            if type(peer) is not DirectPeer:
+                links.want_direct(peer, frame)
+            links.send(peer, frame)
             if len(links.direct.by_fd) != connections:  # a direct connection was closed
                 self._update_readers()
                 self._schedule()
@@ -185,7 +189,10 @@ class AsyncConnection(BaseConnection):
         futures = {pending_call.call.waiter for pending_call in pending}
         await timers.wait_first(futures, timeout_ms / 1000)
         for future in futures:
-            if future.done() and not future.cancelled() and isinstance(error := future.exception(), ZkvError):
+            if not future.done() or future.cancelled():
+                continue
+            error = future.exception()
+            if isinstance(error, ZkvError):
                 raise error
 
     def give_up(self, pending: Sequence[AsyncPendingCall]) -> None:
@@ -204,7 +211,11 @@ class AsyncConnection(BaseConnection):
     async def release_results(self, handle: ClientHandle) -> None:
         """If `handle` is the last one, release the results of finished writes and wait briefly for confirmation."""
         is_last = list(self.handles) == [handle]
-        if not is_last or self._closed or self.is_unusable or self._loop is not asyncio.get_running_loop():
+        if not is_last:
+            return
+        if self._closed or self.is_unusable:
+            return
+        if self._loop is not asyncio.get_running_loop():  # only its own loop may use the sockets
             return
         try:
             if not self._send_releases(is_final=False):
@@ -257,7 +268,8 @@ class AsyncConnection(BaseConnection):
 
     def _on_ready(self, direct: DirectLink | None = None) -> None:
         """Step the core until no socket has a frame left. The event loop calls this, also when `direct` is readable."""
-        self._scheduled &= direct is not None
+        if direct is None:  # the handling of a direct connection leaves a scheduled step in place
+            self._scheduled = False
         if self.notice_fork():
             self._fail_calls("the process forked during this call; the call continues only in the parent")
             return
@@ -267,10 +279,13 @@ class AsyncConnection(BaseConnection):
             frames: list[tuple[Address, bytes]] = []
             if direct is not None:
                 self.links.direct.receive(direct, frames)
-                if len(frames) == 1 and (call := self.core.receive_fast(frames[0][1])) is not None:
-                    if not call.waiter.done():
-                        call.waiter.set_result(None)
-                    return
+                if len(frames) == 1:
+                    _, reply = frames[0]
+                    call = self.core.receive_fast(reply)
+                    if call is not None:
+                        if not call.waiter.done():
+                            call.waiter.set_result(None)
+                        return
             self._run_steps(frames)
         except BaseException as error:
             # The core may be in an inconsistent state, so it must not be used again.
@@ -282,7 +297,8 @@ class AsyncConnection(BaseConnection):
     def _fail_calls(self, text: str, cause: BaseException | None = None) -> None:
         self._wake_answered()
         for call in (*self.core.calls_of_clients, *self.core.finished, *self.gathering.values()):
-            for waiter in [row[WAITER] for row in call.rows] if type(call) is GatheredCall else [call.waiter]:
+            waiters = [row[WAITER] for row in call.rows] if type(call) is GatheredCall else [call.waiter]
+            for waiter in waiters:
                 if not waiter.done():
                     failure = Unavailable(text, outcome_unknown=True)
                     failure.__cause__ = cause
@@ -291,7 +307,8 @@ class AsyncConnection(BaseConnection):
     def _wake_answered(self) -> None:
         """Pass the results of gathered calls to the coroutines that wait for them."""
         answered = self.core.gatherer.answered
-        self.is_batching |= len(answered) >= MANY_CALLS
+        if len(answered) >= MANY_CALLS:
+            self.is_batching = True
         for waiter, result in answered:
             if not waiter.done():
                 waiter.set_result(result)
@@ -310,8 +327,12 @@ class AsyncConnection(BaseConnection):
                 break
             first = False
             drain(events, frames)
-            if len(frames) == 1 and not self.links.broken and (call := core.receive_fast(frames[0][1])) is not None:
-                finished = [call]
+            fast_call = None
+            if len(frames) == 1 and not self.links.broken:  # only a full step reports broken links to the core
+                _, reply = frames[0]
+                fast_call = core.receive_fast(reply)
+            if fast_call is not None:
+                finished = [fast_call]
             else:
                 self.step(frames)
                 finished = core.finished
@@ -344,7 +365,8 @@ class AsyncConnection(BaseConnection):
             if socket not in self._watched:
                 descriptor = int(socket.getsockopt(zmq.FD)) if isinstance(socket, zmq.Socket) else socket.fd
                 self._watched[socket] = descriptor
-                self._loop.add_reader(descriptor, self._on_ready, socket if isinstance(socket, DirectLink) else None)
+                direct = socket if isinstance(socket, DirectLink) else None
+                self._loop.add_reader(descriptor, self._on_ready, direct)
 
     def _set_timer(self) -> None:
         """Set a timer for the core's next step while calls are in flight.
@@ -357,7 +379,8 @@ class AsyncConnection(BaseConnection):
             return
         is_frozen = timers.is_time_replaced()
         if self._timer is not None:
-            if self._timer_ms <= due_ms and (self._timer_is_thread or not is_frozen):
+            will_fire = self._timer_is_thread or not is_frozen
+            if will_fire and self._timer_ms <= due_ms:
                 return
             self._timer.cancel()
         delay_ms = min(max(0.0, due_ms - now_ms()), TIMER_MAX_MS)

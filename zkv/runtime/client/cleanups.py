@@ -83,7 +83,10 @@ class Cleanups:
             await asyncio.sleep(0)  # tasks that have just been cancelled start their cleanups
         except asyncio.CancelledError as error:
             cancellation = error
-        while now_s() < until_s and (running := [work for work in self._running if work.get_loop() is loop]):
+        while now_s() < until_s:
+            running = [work for work in self._running if work.get_loop() is loop]
+            if not running:
+                break
             cancellation = await _wait(running[0], until_s, cancellation)
             if running[0].done():
                 self._discard(running[0])
@@ -106,7 +109,10 @@ async def wait_after_cancellation(cleanup: asyncio.Future[None], cancellation: a
 async def _wait(
     work: asyncio.Future[Any], until_s: float, cancellation: asyncio.CancelledError | None
 ) -> asyncio.CancelledError | None:
-    while not work.done() and (left_s := until_s - now_s()) > 0:
+    while not work.done():
+        left_s = until_s - now_s()
+        if left_s <= 0:
+            break
         try:
             await timers.wait_first({work}, left_s)
         except asyncio.CancelledError as error:

@@ -56,7 +56,8 @@ def log_setbacks(setbacks: deque[Setback], old: ShardMap, new: ShardMap) -> None
             cause = next((text for status, text in _REFUSALS.items() if status in cause), "refused the request")
         what = operations.TABLE[op].name if isinstance(op, int) else "a batch"
         size = f" ({count} operations)" if count > 1 else ""
-        name = (new if node in new.members else old).name_of(node)
+        shard_map = new if node in new.members else old
+        name = shard_map.name_of(node)
         debug("retrying %s%s after attempt %s: %s %s", what, size, attempt, name, cause)
 
 

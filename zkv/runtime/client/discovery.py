@@ -243,7 +243,9 @@ def _is_path(value: str) -> bool:
     Such a value is ignored. It belongs to an application written for zkv 0.2, which did not read this variable.
     """
     is_name = re.fullmatch(r"[\w-]{1,31}(?:[./][\w-]{1,31})*", value) is not None
-    return not holds_secret(value) and (is_name or value.startswith(("/", "~", ".")) or os.path.exists(value))
+    if holds_secret(value):
+        return False
+    return is_name or value.startswith(("/", "~", ".")) or os.path.exists(value)
 
 
 def is_launched(manager: str) -> bool:

@@ -113,9 +113,11 @@ class BaseConnection:
         seed: ClientCore | None = None,
         links: Links | None = None,
     ) -> None:
-        self.links = links or Links(
-            sockets.process_context(), manager, Keyring(secret, role) if secret else None, detect_breaks=True
-        )
+        if links is None:
+            context = sockets.process_context()
+            keyring = Keyring(secret, role) if secret else None
+            links = Links(context, manager, keyring, detect_breaks=True)
+        self.links = links
         self.core = self.core_class(
             SYSTEM_RANDOM.randrange(2**32, 2**63),
             random.Random(SYSTEM_RANDOM.randrange(2**63)),
@@ -172,7 +174,8 @@ class BaseConnection:
 
     def attach(self, handle: ClientHandle) -> bool:
         """Attach a client unless the connection is unusable or retiring. Return whether it was attached."""
-        handle.connections.insert(0 if self.for_waits else len(handle.connections), self)
+        position = 0 if self.for_waits else len(handle.connections)
+        handle.connections.insert(position, self)
         self.handles[handle] = None
         if not self.is_unusable and not self.retiring:
             return True
@@ -259,7 +262,8 @@ class BaseConnection:
             for peer in core.pending_peers.to_probe:
                 member = core.map.members.get(peer)
                 if member is not None or peer == MANAGER:
-                    self._start_probe(peer, self.links.managers if member is None else member.endpoint)
+                    endpoint = self.links.managers if member is None else member.endpoint
+                    self._start_probe(peer, endpoint)
             core.pending_peers.to_probe.clear()
         if core.gone:
             self.failed = True
@@ -347,9 +351,11 @@ class BaseConnection:
         releases = self.core.release_results(is_final=is_final)
         for boot, frame in releases:
             self.links.send(boot, frame)
-        for boot, _ in self.links.unconnected() if releases else ():
+        if not releases:
+            return False
+        for boot, _ in self.links.unconnected():
             self.core.releases.unconfirmed.pop(boot, None)
-        return bool(releases and self.core.releases.unconfirmed)
+        return bool(self.core.releases.unconfirmed)
 
     def _release_session(self, wait_ms: float) -> None:
         """Release all results just before the sockets are closed, which discards the frames that are still unsent.
@@ -365,7 +371,10 @@ class BaseConnection:
         with suppress(zmq.ZMQError):  # the session then expires by itself
             if self.notice_fork() or self.core.gone or not self._send_releases(is_final=True):
                 return
-            while releases.unconfirmed and (left_ms := until_ms - now_ms()) > 0:
+            while releases.unconfirmed:
+                left_ms = until_ms - now_ms()
+                if left_ms <= 0:
+                    return
                 events = self.links.poller.poll(int(left_ms) + 1)
                 if self.notice_fork():
                     return
@@ -418,8 +427,10 @@ def acquire_connection(
     was replaced. Raises the same errors as `open_connection`.
     """
     name = (kind, manager, cluster, *options.items())
-    if not cluster and (earlier := _shared.get(name)) is not None and earlier.for_waits and earlier.map.version:
-        _shared.pop(name, None)  # it was opened in an earlier outage
+    if not cluster:
+        earlier = _shared.get(name)
+        if earlier is not None and earlier.for_waits and earlier.map.version:
+            _shared.pop(name, None)  # it was opened in an earlier outage
     while True:
         connection = _shared.get(name)
         if connection is None:

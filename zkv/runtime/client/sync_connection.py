@@ -229,7 +229,11 @@ class Connection(BaseConnection):
         reply arrives within that wait. Otherwise continue on the general path, and return the finished call. Return
         None, with no effect, if the operation does not qualify.
         """
-        if self._waiters or self._inbox or self._pending or self._watchers or self.is_batching:
+        if self._waiters or self._inbox:  # other calls are in flight or queued
+            return None
+        if self._pending or self._watchers:  # only the general path handles the replies to pending calls
+            return None
+        if self.is_batching:  # more calls are about to start, and should be sent together
             return None
         fast_path = self.core.fast_path
         waiter = object.__new__(_Waiter)  # most operations need no more of it; see `_complete`
@@ -238,7 +242,9 @@ class Connection(BaseConnection):
         waiter.is_complete = False
         try:
             try:
-                if self.leader.setdefault(0, waiter) is not waiter or handle.closed or self._closing or self.failed:
+                if self.leader.setdefault(0, waiter) is not waiter:  # another thread is using the sockets
+                    return None
+                if handle.closed or self._closing or self.failed:  # the general path raises the error
                     return None
                 if time_ms - self._polled_ms > STALE_MS:
                     self._poll_and_step(0.0)
@@ -273,7 +279,8 @@ class Connection(BaseConnection):
         """Finish initializing the waiter of `perform_fast`, with the call of its operation if that is in flight."""
         if not waiter.is_complete:
             call = self.core.fast_path.attach_call() if self.leader.get(0) is waiter else None
-            _Waiter.__init__(waiter, self, handle, call, 0.0 if call is None else call.deadline_ms)
+            deadline_ms = 0.0 if call is None else call.deadline_ms
+            _Waiter.__init__(waiter, self, handle, call, deadline_ms)
             waiter.submitted = call is not None
             waiter.abandoned = call is None
             if call is not None:
@@ -373,7 +380,10 @@ class Connection(BaseConnection):
             self._polling = True
             # From here on, a thread that adds a call to the inbox wakes the leader, unless MANY_CALLS are in flight.
             # Calls that are already in the inbox would not wake it, so do not block if there are any.
-            wait_ms = 0 if self._inbox or timeout_ms <= 0 or self.links.direct.changes else int(timeout_ms) + 1
+            if self._inbox or timeout_ms <= 0 or self.links.direct.changes:
+                wait_ms = 0
+            else:
+                wait_ms = int(timeout_ms) + 1
             if len(self._waiters) >= self._many_calls:
                 wait_ms = min(wait_ms, MANY_CALLS_POLL_MS)
             events = self.links.poller.poll(wait_ms)
@@ -393,7 +403,9 @@ class Connection(BaseConnection):
             waiter = self._waiters.pop(call, None)
             if waiter is not None:
                 waiter.wake()
-            elif (pending_call := self._pending.pop(call, None)) is not None and pending_call.watcher is not None:
+                continue
+            pending_call = self._pending.pop(call, None)
+            if pending_call is not None and pending_call.watcher is not None:
                 pending_call.watcher.wake()
         self._in_step = False
 
@@ -459,7 +471,8 @@ class Connection(BaseConnection):
 
     def _first_sleeper(self) -> list[_Waiter]:
         """Return a thread whose call is in flight, if there is one."""
-        return list(islice((other for other in list(self._waiters.values()) if not (other.done or other.abandoned)), 1))
+        sleepers = (other for other in list(self._waiters.values()) if not (other.done or other.abandoned))
+        return list(islice(sleepers, 1))
 
     def _hand_over(self, waiter: _Waiter, sleepers: Sequence[_Waiter] = ()) -> None:
         """Release the leadership, and wake `sleepers` and a possible successor."""
@@ -561,7 +574,9 @@ class Connection(BaseConnection):
 
 def _has_writes(call: Call | None) -> bool:
     """Return whether a call contains a write operation."""
-    ops = () if call is None else (call.op,) if isinstance(call.op, int) else call.op
+    if call is None:
+        return False
+    ops = (call.op,) if isinstance(call.op, int) else call.op
     return not operations.WRITES.isdisjoint(ops)
 
 

@@ -36,7 +36,10 @@ def write_atomically(
                 _copy_access(path.stat(), file.fileno())
             if sync:
                 sync_file(file.fileno())
-        (os.replace if replace else os.link)(temporary, path)
+        if replace:
+            os.replace(temporary, path)
+        else:
+            os.link(temporary, path)  # unlike a rename, this fails if the file exists
     finally:
         with suppress(OSError):
             temporary.unlink()

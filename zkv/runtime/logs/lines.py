@@ -73,7 +73,9 @@ def _message(record: logging.LogRecord) -> str:
 
 
 def _traceback(record: logging.LogRecord) -> str:
-    return logging.Formatter().formatException(record.exc_info) if record.exc_info else record.stack_info or ""
+    if record.exc_info:
+        return logging.Formatter().formatException(record.exc_info)
+    return record.stack_info or ""
 
 
 def _field(text: str) -> str:

@@ -40,7 +40,10 @@ def refuse_requests(config: ManagerConfig, why: str, termination: Termination, s
         poller.register(listeners.zap_socket, zmq.POLLIN)
         poller.register(termination.fd, zmq.POLLIN)
         ends_s = now_s() + seconds
-        while not termination.requested and (left_s := ends_s - now_s()) > 0:
+        while not termination.requested:
+            left_s = ends_s - now_s()
+            if left_s <= 0:
+                break
             if any(ready is router for ready, _ in poller.poll(int(1000 * left_s) + 1)):
                 _refuse(router, why)
             listeners.authenticate()

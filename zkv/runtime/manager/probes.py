@@ -41,8 +41,13 @@ class ProbeSockets:
             host, port = split_endpoint(endpoint)
         except SettingError:
             return
-        host = "127.0.0.1" if host == "localhost" else host
-        if boot in self._running or not stack or stack != self._stack or not self._is_local(host):
+        if host == "localhost":
+            host = "127.0.0.1"
+        if boot in self._running:
+            return
+        if not stack or stack != self._stack:  # the node's network stack is unknown, or is another one
+            return
+        if not self._is_local(host):
             return
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         try:

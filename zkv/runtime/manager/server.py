@@ -144,7 +144,8 @@ class _ManagerServer:
         self._placement_file = PlacementFile(config.shard_map) if config.shard_map else None
         if self._placement_file is not None and pages.stored is None:
             settings = self._placement_file.settings(settings)
-        elif self._placement_file is not None and (trouble := self._placement_file.trouble):
+        elif self._placement_file is not None and self._placement_file.trouble:
+            trouble = self._placement_file.trouble
             logger.warning("--shard-map has no effect until %s can be read: %s", config.shard_map, trouble)
         elected = self._ownership if isinstance(self._ownership, ElectedOwnership) else None
         manager = Manager(
@@ -161,7 +162,7 @@ class _ManagerServer:
             amend=self._given.amendment(),
             local_stack=stack_id() if config.local_nodes else None,
         )
-        if manager.settings.on_loss == "reset" != settings.on_loss:
+        if manager.settings.on_loss == "reset" and settings.on_loss != "reset":
             logger.warning("%s; a manager also needs --amend for that", RESET_WARNING)
         manager.is_started_by_hand = self._is_started_by_hand
         return manager
@@ -173,11 +174,11 @@ class _ManagerServer:
         assert ownership is not None
         now = now_ms()
         while not termination.requested and not parent_is_gone():
-            timeout_ms = (
-                0.0
-                if self._probes.has_results
-                else max(0.0, min(ownership.core.next_wake_ms, listeners.connections.due_ms) - now)
-            )
+            if self._probes.has_results:
+                timeout_ms = 0.0
+            else:
+                due_ms = min(ownership.core.next_wake_ms, listeners.connections.due_ms)
+                timeout_ms = max(0.0, due_ms - now)
             ready = self._wait(ownership, termination.fd, timeout_ms)
             frames: list[tuple[bytes, bytes]] = []
             if listeners.zap_socket in ready:
@@ -190,7 +191,8 @@ class _ManagerServer:
             now = now_ms()
             manager = ownership.manager
             layout = None
-            if not (manager and manager.idle_mode.is_idle) or listeners.needs_tick(ownership.core.rejections, now):
+            is_idle = manager is not None and manager.idle_mode.is_idle
+            if not is_idle or listeners.needs_tick(ownership.core.rejections, now):
                 listeners.tick(ownership.core.rejections, now)
             if manager is not None:
                 manager.secrets = listeners.fingerprint
@@ -235,7 +237,8 @@ class _ManagerServer:
         polled = [(source, READABLE) for source in sources]
         polled += [(attempt.fileno(), WRITABLE) for attempt in self._probes.sockets()]
         # Round up, because waking slightly early would make the loop spin.
-        return {ready for ready, _ in zmq.zmq_poll(polled, int(timeout_ms) + 1 if timeout_ms else 0)}
+        whole_ms = int(timeout_ms) + 1 if timeout_ms else 0
+        return {ready for ready, _ in zmq.zmq_poll(polled, whole_ms)}
 
     def _apply_effect(self, effect: Effect, now: float) -> None:
         match effect:
@@ -273,8 +276,10 @@ def _check_sole_manager(config: ManagerConfig, stored: StoredState | None) -> No
 def _open_ownership(config: ManagerConfig, bound: str) -> SoleOwnership | ElectedOwnership:
     if config.state is None:
         return SoleOwnership(config.state_dir)
-    if config.state.startswith("sqlite:") and (directory := config.state.removeprefix("sqlite:")):
-        return SoleOwnership(directory)
+    if config.state.startswith("sqlite:"):
+        directory = config.state.removeprefix("sqlite:")
+        if directory:
+            return SoleOwnership(directory)
     host, port = split_endpoint(bound)
     own = join_endpoint(own_host(ipv6=host == "::"), port) if host in WILDCARDS else bound
     return ElectedOwnership(config.state, config.advertise or own, config.cluster)

@@ -110,14 +110,18 @@ class Pools:
         self._headers = bytearray()
         """Their headers, in the same order."""
         self._recycle_at = _RECYCLED_FROM
-        self.supported = (
-            sys.implementation.name == "cpython"
-            and sys.version_info[:2] <= _NEWEST_PYTHON
-            and sys.maxsize > 2**32
-            and mmap.PAGESIZE < POOL_BYTES
-            and None not in (_madvise, _mincore, _allocate, _free)
-            and self._has_known_layout()
-        )
+        self.supported = self._is_supported()
+
+    def _is_supported(self) -> bool:
+        if sys.implementation.name != "cpython" or sys.version_info[:2] > _NEWEST_PYTHON:
+            return False  # the layout of its pools has not been checked
+        if sys.maxsize <= 2**32:  # the constants above are those of a 64-bit build
+            return False
+        if mmap.PAGESIZE >= POOL_BYTES:  # a pool must span several pages
+            return False
+        if None in (_madvise, _mincore, _allocate, _free):
+            return False
+        return self._has_known_layout()
 
     def __len__(self) -> int:
         return len(self._held)

@@ -106,7 +106,10 @@ def _own_address(config: NodeConfig, *, is_exposed: bool = False, ipv6: bool = T
 def _split_reachable(name: str, endpoint: str, manager: str) -> tuple[str, int]:
     """Return the host and port of the setting `name`. Raises SettingError if other processes could not reach them."""
     host, port = split_endpoint(endpoint, name)
-    if is_loopback(endpoint) and not (route := first_route(_hosts_in(manager))).is_local:
+    if not is_loopback(endpoint):
+        return host, port
+    route = first_route(_hosts_in(manager))
+    if not route.is_local:
         raise SettingError(
             f"{name} address {endpoint} is reachable only from this machine, but the manager is on another one: "
             f"omit it, or use {join_endpoint(route.own, port)}"

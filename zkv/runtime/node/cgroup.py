@@ -61,18 +61,22 @@ def _levels(process: Path) -> Iterator[tuple[Path, _Files]]:
     for line in _read(process / "cgroup").splitlines():
         found = re.fullmatch(r"\d+:([^:]*):(/.*)", line)
         if found:
-            if not found[1]:
-                groups[_V2] = PurePosixPath(found[2])
-            elif "memory" in found[1].split(","):
-                groups[_V1] = PurePosixPath(found[2])
+            controllers, group = found.groups()
+            if not controllers:
+                groups[_V2] = PurePosixPath(group)
+            elif "memory" in controllers.split(","):
+                groups[_V1] = PurePosixPath(group)
     for line in _read(process / "mountinfo").splitlines():
         found = re.fullmatch(r"\S+ \S+ \S+ (\S+) (\S+) .* - (cgroup2?) \S* (\S+)", line)
-        if found is None or (found[3] == "cgroup" and "memory" not in found[4].split(",")):
+        if found is None:
             continue
-        files = _V1 if found[3] == "cgroup" else _V2
+        escaped_root, escaped_mount, file_system, options = found.groups()
+        if file_system == "cgroup" and "memory" not in options.split(","):
+            continue
+        files = _V1 if file_system == "cgroup" else _V2
         # A container often has only its own part of the hierarchy mounted: `root` says which part.
-        root = _unescaped(found[1])
-        mount = Path(_unescaped(found[2]))
+        root = _unescaped(escaped_root)
+        mount = Path(_unescaped(escaped_mount))
         if files in groups and groups[files].is_relative_to(root) and ".." not in groups[files].parts:
             below = groups[files].relative_to(root)
             yield from ((mount / level, files) for level in (below, *below.parents))

@@ -57,7 +57,10 @@ class Tokens:
 
     def any_valid(self, now_ms: float) -> bool:
         """Return whether a token could be redeemed now."""
-        return bool(self._issued) and now_ms < next(reversed(self._issued.values()))[1]
+        if not self._issued:
+            return False
+        _, latest_expiry_ms = next(reversed(self._issued.values()))
+        return now_ms < latest_expiry_ms
 
     def remove_those(self, is_excluded: Callable[[ClientRoute], bool]) -> None:
         """Invalidate the tokens of the clients whose routes `is_excluded` selects."""
@@ -71,9 +74,9 @@ class Tokens:
         self._by_route.clear()
 
     def _remove(self, token: bytes) -> tuple[bytes, float]:
-        issued = self._issued.pop(token)
-        del self._by_route[issued[0]]
-        return issued
+        route, expiry_ms = self._issued.pop(token)
+        del self._by_route[route]
+        return route, expiry_ms
 
 
 class Handshake(NamedTuple):
@@ -117,10 +120,13 @@ class Handshakes:
             token = self._read_token(handshake.channel)
             if token is None:
                 return None
-            if token and (route := self.tokens.redeem(token, now_ms)) is not None:
-                return self._remove(fd), route
+            if token:  # it is empty if the peer has left
+                route = self.tokens.redeem(token, now_ms)
+                if route is not None:
+                    return self._remove(fd), route
         except OSError as error:
-            self._violations += isinstance(error, TlsViolation)
+            if isinstance(error, TlsViolation):
+                self._violations += 1
         self._remove(fd).socket.close()
         return None
 

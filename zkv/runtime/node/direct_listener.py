@@ -86,13 +86,15 @@ class DirectListener:
         """Start accepting connections on a listening socket, which the caller must close."""
         self._handshakes = handshakes
         listener.setblocking(False)
-        self._listener, self.fd = listener, listener.fileno()
+        self._listener = listener
+        self.fd = listener.fileno()
         self._poller.register(self.fd)
 
     def offer(self, route: bytes, body: object, now_ms: float) -> DirectPort | None:
         """Return the reply to a HELLO with this body, if it asks for this listener and may have it."""
         handshakes = self._handshakes
-        if self._listener is None or body != (DIRECT_HELLO if handshakes is None else DIRECT_TLS_HELLO):
+        expected = DIRECT_HELLO if handshakes is None else DIRECT_TLS_HELLO
+        if self._listener is None or body != expected:
             return None
         port = self._listener.getsockname()[1]
         if handshakes is None:
@@ -123,12 +125,13 @@ class DirectListener:
         handshakes = self._handshakes
         if handshakes is None:
             return len(self.by_fd) < DIRECT_CONNECTIONS and self._add(accepted, accepted, b"")
+        if not handshakes.tokens.any_valid(now_ms):  # no handshake could succeed
+            return False
+        is_full = len(self.by_fd) + len(handshakes.by_fd) >= DIRECT_CONNECTIONS
         # Replace the oldest handshake if there is no room, so that silent connections cannot lock out other peers.
-        return (
-            handshakes.tokens.any_valid(now_ms)
-            and (len(self.by_fd) + len(handshakes.by_fd) < DIRECT_CONNECTIONS or handshakes.close_oldest())
-            and handshakes.begin(accepted, now_ms)
-        )
+        if is_full and not handshakes.close_oldest():
+            return False
+        return handshakes.begin(accepted, now_ms)
 
     def is_handshake(self, fd: object) -> bool:
         """Return whether a descriptor belongs to a connection that is not authenticated yet."""

@@ -37,13 +37,15 @@ class LinkMonitor:
         self._links.refresh_addresses()
         while self._results:
             address, diagnosis = self._results.popleft()
-            self._next_probe_ms[address] = now_ms + (CHECK_MS if diagnosis.why else ROTATION_CHECK_MS)
+            pause_ms = CHECK_MS if diagnosis.why else ROTATION_CHECK_MS
+            self._next_probe_ms[address] = now_ms + pause_ms
             yield address, diagnosis
         self._next_probe_ms = {
             address: until_ms for address, until_ms in self._next_probe_ms.items() if until_ms > now_ms
         }
         for address, endpoint in self._links.unconnected():
-            if address not in self._next_probe_ms and (keyring is not None or address == MANAGER):
+            needs_probes = keyring is not None or address == MANAGER
+            if needs_probes and address not in self._next_probe_ms:
                 self._next_probe_ms[address] = now_ms + PROBE_TIMEOUT_MS
                 start_probe(endpoint, keyring, partial(self._on_result, address))
         is_rotating = keyring is not None and len(keyring.secrets) > 1

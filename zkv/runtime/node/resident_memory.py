@@ -108,7 +108,9 @@ class Reclaimer:
                 return
             if self._is_shrinking(heap, time_ms) and not self._is_urgent(heap):
                 return
-            self._pass, self._spent_ms, self._changes = self._reclaim(heap), 0.0, heap.change_count()
+            self._pass = self._reclaim(heap)
+            self._spent_ms = 0.0
+            self._changes = heap.change_count()
         step_ms = URGENT_STEP_MS if self._is_urgent(heap) else heap.pace.allowed_ms(STEP_MS)
         self._is_resting = not step_ms
         if self._is_resting:
@@ -121,7 +123,8 @@ class Reclaimer:
                 heap.pace.end(took_ms)
                 return
         self._spent_ms += self._clock() - began_ms
-        self._pass, self._left_bytes = None, max(0, self._waste_bytes(heap))
+        self._pass = None
+        self._left_bytes = max(0, self._waste_bytes(heap))
         self._retry_ms = self._clock() + max(RETRY_MS, RETRY_FACTOR * self._spent_ms)
 
     def _is_urgent(self, heap: MemoryPort) -> bool:
@@ -144,7 +147,9 @@ class Reclaimer:
         if waste <= tolerated:
             return False
         has_grown = waste > self._left_bytes + tolerated // 2
-        return has_grown or (time_ms >= self._retry_ms and heap.change_count() != self._changes)
+        if has_grown:
+            return True
+        return time_ms >= self._retry_ms and heap.change_count() != self._changes
 
     def _reclaim(self, heap: MemoryPort) -> Iterator[None]:
         """Run one pass, yielding wherever it may be paused."""
@@ -191,13 +196,19 @@ class CgroupWarning:
             return
         self._checked = limit, allowed
         needed = limit + overhead_bytes(limit, history)
-        if allowed is None or (limit and needed <= allowed):
+        if allowed is None:  # the cgroup has no limit
             return
-        problem = f"with its memory limit of {limit // MIB} MiB this node can use {needed // MIB} MiB"
+        if limit and needed <= allowed:
+            return
+        if limit:
+            problem = f"with its memory limit of {limit // MIB} MiB this node can use {needed // MIB} MiB"
+        else:
+            problem = "this node has no memory limit"
         largest = largest_limit_bytes(allowed, history) // MIB
+        remedy = f"set --memory-limit to {largest}MiB or less, or " if largest else ""
         logger.warning(
             "%s, but its cgroup allows %d MiB, so the kernel may kill it: %sraise the cgroup's limit",
-            problem if limit else "this node has no memory limit",
+            problem,
             allowed // MIB,
-            f"set --memory-limit to {largest}MiB or less, or " if largest else "",
+            remedy,
         )

@@ -30,7 +30,8 @@ class UnusedSettings:
         common_bytes = settings.memory_limit_bytes
         if common_bytes and own_bytes not in (None, common_bytes):
             yield "the cluster's --memory-limit has no effect on this node, which has its own (ZKV_NODE_MEMORY_LIMIT)"
+        limit_bytes = common_bytes if own_bytes is None else own_bytes
         if settings.overflow == "disk" and self._config.data_dir is None:
             yield "the cluster's --overflow disk has no effect on this node, which has no --data-dir"
-        elif settings.overflow == "disk" and not (common_bytes if own_bytes is None else own_bytes):
+        elif settings.overflow == "disk" and not limit_bytes:
             yield "the cluster's --overflow disk has no effect on this node, which has no --memory-limit"

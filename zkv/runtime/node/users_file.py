@@ -52,8 +52,9 @@ def read_users(directory: Path) -> tuple[int, UserTable]:
 
 def _parsed(content: bytes) -> tuple[int, UserTable]:
     line = _FIRST_LINE.match(content)
-    if line is None or (number := int(line[1])) < FORMAT:
+    if line is None or int(line[1]) < FORMAT:
         raise wire.Malformed("it does not start with its format")
+    number = int(line[1])
     if number > FORMAT:
         raise NewerFormat(f"it has format {number}, but this version reads format {FORMAT}")
     checksum = content[line.end() : line.end() + 8]
@@ -89,7 +90,9 @@ class UsersFile:
 
     def store(self, cluster: int, table: UserTable, now_ms: float) -> None:
         """Write the table if the file lacks it. Call this after each step, before its frames are sent."""
-        if not table.digest or (table is self._table and now_ms < self._check_ms):
+        if not table.digest:  # the table has never been changed
+            return
+        if table is self._table and now_ms < self._check_ms:
             return
         self._check_ms = now_ms + CHECK_MS
         try:

@@ -54,7 +54,8 @@ def route_to(host: str, wait_s: float = 30.0) -> Route:
 
 
 def _route_to_address(host: str) -> Route:
-    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect((host, _ANY_PORT))
         return Route(str(probe.getsockname()[0]), str(probe.getpeername()[0]))
 

@@ -99,7 +99,12 @@ class Listeners:
         If there is a secret and `for_clients` is false, only peers with the member role may connect.
         """
         is_router = socket.get(zmq.TYPE) == zmq.ROUTER
-        domain = _MEMBERS if not for_clients else _EVERYBODY if is_router else _SUBSCRIBERS
+        if not for_clients:
+            domain = _MEMBERS
+        elif is_router:
+            domain = _EVERYBODY
+        else:
+            domain = _SUBSCRIBERS
         if self._secret is not None:
             sockets.secure(socket, self._secret.listener_keys(), domain)
         self._check_exposure(endpoint)
@@ -110,7 +115,8 @@ class Listeners:
         except (zmq.ZMQError, SettingError):
             sockets.unmonitor(socket, events)
             raise
-        self._listeners.append(_Listener(socket, domain, bound, os.dup(sockets.event_of(events)[1]), events))
+        _, descriptor = sockets.event_of(events)
+        self._listeners.append(_Listener(socket, domain, bound, os.dup(descriptor), events))
         self.connections.ports.add(split_endpoint(bound)[1])
         if is_router:
             self._router_port = split_endpoint(bound)[1]
@@ -130,27 +136,37 @@ class Listeners:
     def authenticate(self) -> None:
         """Reply to the waiting ZAP requests, accepting or rejecting each CURVE key."""
         identities = self.identities
-        if identities is None or (identities.lacks_keys and not identities.derive_keys()):
+        if identities is None:
+            return
+        if identities.lacks_keys and not identities.derive_keys():
             return  # the requests stay in the socket for the next step
         for _ in range(HANDSHAKES):
             if not has_frames(self.zap_socket):
                 return
             *envelope, domain, _, _, _, key = self.zap_socket.recv_multipart()
             user_id, is_member = identities.admit(key) or ("", False)
-            is_accepted = is_member or (user_id and domain != _MEMBERS)
-            status = 200 if is_accepted else 400
-            if is_accepted and not is_member and self._lacks_room(identities, user_id, domain):
+            if is_member:
+                status = 200
+            elif not user_id or domain == _MEMBERS:
+                status = 400
+            elif self._lacks_room(identities, user_id, domain):
                 status = FULL_STATUS
+            else:
+                status = 200
             self.zap_socket.send_multipart([*envelope, b"%d" % status, b"", user_id.encode(), b""])
 
     def _lacks_room(self, identities: Identities, user_id: str, domain: bytes) -> bool:
         """Return whether a client is refused. One that was admitted to the ROUTER may also subscribe to the map."""
         connections = self.connections
-        if connections.is_full or not identities.has_share(user_id):
-            return connections.is_full
+        if connections.is_full:
+            return True
+        if not identities.has_share(user_id):
+            return False
         connections.check_descriptors()  # between two ticks, a burst could use up the reserve
         identities.capacity = self._capacity()
-        return connections.is_nearly_full or (domain == _EVERYBODY and identities.lacks_share(user_id))
+        if connections.is_nearly_full:
+            return True
+        return domain == _EVERYBODY and identities.lacks_share(user_id)
 
     def _capacity(self) -> int:
         """Return the number of clients that fit. Each has a connection to every port that is not only for members."""
@@ -206,15 +222,23 @@ class Listeners:
                 if event == zmq.EVENT_ACCEPTED:
                     self.handshakes.begin(value, now_ms)
                 elif event != zmq.EVENT_LISTENING:
-                    counts["connection" if value == FULL_STATUS else "handshake"] += 1
+                    kind = "connection" if value == FULL_STATUS else "handshake"
+                    counts[kind] += 1
 
     def _count_rejections(self, counts: Counter[str], now_ms: float) -> None:
         counts += self.receiver.dropped
         self.receiver.dropped.clear()
-        if counts and now_ms >= self._log_ms and (new := counts - self._logged):
-            self._log_ms, self._logged = now_ms + LOG_INTERVAL_MS, counts.copy()
-            advice = "; there are too many connections: close some, or raise `ulimit -Hn`" * ("connection" in new)
-            logger.warning("rejected: %s%s", ", ".join(f"{kind} {count}" for kind, count in new.most_common()), advice)
+        if not counts or now_ms < self._log_ms:
+            return
+        new = counts - self._logged
+        if not new:
+            return
+        self._log_ms = now_ms + LOG_INTERVAL_MS
+        self._logged = counts.copy()
+        advice = ""
+        if "connection" in new:
+            advice = "; there are too many connections: close some, or raise `ulimit -Hn`"
+        logger.warning("rejected: %s%s", ", ".join(f"{kind} {count}" for kind, count in new.most_common()), advice)
 
     def _reload_secret(self, keyring: Keyring) -> None:
         before = self._trouble

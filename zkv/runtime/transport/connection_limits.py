@@ -112,7 +112,7 @@ class ConnectionLimits:
         """Whether the last read left no frames waiting."""
         self._caught_up_rss = 0
         """The resident memory at the last check at which no frames were waiting."""
-        self._handshake_bytes = GREETING_BYTES + WELCOME_BYTES * encrypted
+        self._handshake_bytes = GREETING_BYTES + WELCOME_BYTES if encrypted else GREETING_BYTES
         self._sent: dict[int, tuple[object, int]] = {}
         """For each descriptor, its peer and the bytes that the peer had sent at the last sweep."""
         self._least_rss = rss_bytes()
@@ -175,7 +175,10 @@ class ConnectionLimits:
             self._pause_ms = PAUSE_MS * (1 + len(self._unswept) / SWEEP_BATCH)
         for descriptor in self._unswept[-SWEEP_BATCH:]:
             with suppress(OSError, IndexError), _borrowed(descriptor) as connection:
-                if connection.getsockname()[1] in self.ports and (why := self._violation(connection)):
+                if connection.getsockname()[1] not in self.ports:
+                    continue
+                why = self._violation(connection)
+                if why:
                     connection.shutdown(socket.SHUT_RDWR)
                     account = self.accounts.pop(descriptor, None)
                     if account is not None and account.route:
@@ -203,10 +206,11 @@ class ConnectionLimits:
         info = tcp_info(connection, _INFO.size)
         # `acked` counts the bytes that this process has delivered, and `sent` those that the peer has sent.
         silent_ms, acked, sent = _INFO.unpack(info.ljust(_INFO.size, b"\0"))
-        if acked <= self._handshake_bytes and (
-            sent > UNAUTHENTICATED_BYTES or (self.is_full and silent_ms > SILENT_MS)
-        ):
-            return "handshake"
+        if acked <= self._handshake_bytes:  # the handshake is unfinished
+            if sent > UNAUTHENTICATED_BYTES:
+                return "handshake"
+            if self.is_full and silent_ms > SILENT_MS:
+                return "handshake"
         is_unused = self._is_crowded and silent_ms > UNUSED_MS
         if is_unused and self.evades_shares(connection.getsockname()[1], descriptor):
             return "handshake"

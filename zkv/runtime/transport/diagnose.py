@@ -90,10 +90,12 @@ def diagnose(endpoint: str, keyring: Keyring | None) -> Diagnosis:
             resolver.refresh(name)  # start all lookups first, so that the waits for a slow DNS server overlap
     diagnoses = []
     for manager in managers_in(endpoint):
-        diagnoses.append(_diagnose_with_refresh(manager, keyring))
-        if diagnoses[-1].why is None and not (keyring and keyring.secrets[0].user):
-            return diagnoses[-1]
-    return min(diagnoses, key=lambda diagnosis: (not isinstance(diagnosis.why, Denial), diagnosis.why is not None))
+        diagnosis = _diagnose_with_refresh(manager, keyring)
+        if diagnosis.why is None and not (keyring and keyring.secrets[0].user):
+            return diagnosis
+        diagnoses.append(diagnosis)
+    # A denial comes first, then a manager that may reply, and then any other reason.
+    return min(diagnoses, key=lambda found: (not isinstance(found.why, Denial), found.why is not None))
 
 
 def _diagnose_with_refresh(endpoint: str, keyring: Keyring | None) -> Diagnosis:
@@ -105,7 +107,9 @@ def _diagnose_with_refresh(endpoint: str, keyring: Keyring | None) -> Diagnosis:
         return diagnosis
     with suppress(OSError):
         resolver.wait_for_addresses(name, address_selection.LOOKUP_S)
-    return diagnosis if set(address_selection.targets(endpoint)) == before else _diagnose_endpoint(endpoint, keyring)
+    if set(address_selection.targets(endpoint)) == before:
+        return diagnosis
+    return _diagnose_endpoint(endpoint, keyring)
 
 
 def _diagnose_endpoint(endpoint: str, keyring: Keyring | None) -> Diagnosis:
@@ -123,7 +127,8 @@ def _diagnose_endpoint(endpoint: str, keyring: Keyring | None) -> Diagnosis:
                 return Diagnosis(keys=keys)
             if status == FULL_STATUS and event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
                 return Diagnosis(_refusal_of(keyring.secrets[0].user))
-            is_own_cluster |= event == zmq.EVENT_HANDSHAKE_FAILED_AUTH  # only then is the listener's key the right one
+            if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:  # only then is the listener's key the right one
+                is_own_cluster = True
             if event in (0, zmq.EVENT_CONNECT_RETRIED):
                 return Diagnosis(_check_port(endpoint, keyring))
     reason = trouble or "the secret belongs to another cluster, or has been rotated"
@@ -139,9 +144,12 @@ def _try_handshake(endpoint: str, keys: CurveKeys) -> tuple[int, int]:
         events = sockets.monitor(dealer, _FINAL_EVENTS)
         try:
             sockets.connect(dealer, next(iter(address_selection.targets(endpoint)), endpoint), keys)
-            poller, ends_ms = Poller(), now_ms() + 2000 * CONNECT_S  # ZeroMQ's own poll would block all green threads
+            poller = Poller()  # ZeroMQ's own poll would block all green threads
+            ends_ms = now_ms() + 2000 * CONNECT_S
             poller.register(events)
-            while (left_ms := ends_ms - now_ms()) > 0 and not poller.is_inherited:
+            while (left_ms := ends_ms - now_ms()) > 0:
+                if poller.is_inherited:
+                    break
                 if poller.poll(left_ms) and has_frames(events):
                     event, value = sockets.event_of(events)
                     # If this process was starved, the peer has closed the connection regardless of the keys.
@@ -184,7 +192,8 @@ def _check_protocol(connection: socket.socket, endpoint: str, keyring: Keyring |
             return "the process on that port closes connections immediately"
         if received != GREETING:
             return "the process on that port is not zkv"
-        return _check_mechanism(endpoint, keyring, None if payload else connection)
+        unused_connection = None if payload else connection
+        return _check_mechanism(endpoint, keyring, unused_connection)
     return None
 
 

@@ -85,14 +85,18 @@ class DirectLinks:
         """Count a small frame that takes the DEALER. Return a request for the peer's port if an attempt is due."""
         attempts = self._attempts.get(peer) or self._attempts.setdefault(peer, _Attempts())
         attempts.frames += 1
-        if attempts.frames < self._worthwhile_frames or peer in self.ready or (time_ms := now_ms()) < attempts.due_ms:
+        if attempts.frames < self._worthwhile_frames or peer in self.ready:
+            return None
+        time_ms = now_ms()
+        if time_ms < attempts.due_ms:
             return None
         self.close(peer)  # a handshake that is still in progress has timed out
         attempts.frames = 0
         attempts.due_ms = time_ms + attempts.backoff_ms
         attempts.backoff_ms = min(2 * attempts.backoff_ms, BACKOFF_MAX_MS)
         self._sender = wire.decode_header(frame).sender
-        return encode(Hello(DIRECT_TLS_HELLO if self._encrypted else DIRECT_HELLO), 0, self._sender, peer, 0)
+        body = DIRECT_TLS_HELLO if self._encrypted else DIRECT_HELLO
+        return encode(Hello(body), 0, self._sender, peer, 0)
 
     def connect(self, peer: int, host: str, reply: bytes) -> None:
         """Start connecting to the port in a DIRECT_PORT frame. `host` is the IP address of the peer."""
@@ -133,7 +137,8 @@ class DirectLinks:
         link = self.ready.get(peer)
         if link is None:
             return False
-        link.owes_reply |= frame[wire.KIND_OFFSET] != wire.RESOLVE
+        if frame[wire.KIND_OFFSET] != wire.RESOLVE:
+            link.owes_reply = True
         if link.send(frame):
             return True
         self.close(peer)
@@ -156,7 +161,8 @@ class DirectLinks:
             self.close(link.peer)
         elif link.peer in self.ready:
             for frame in arrived:
-                link.owes_reply &= not frame.startswith(wire.MAGIC)
+                if frame.startswith(wire.MAGIC):
+                    link.owes_reply = False
                 frames.append((link.peer, frame))
         elif link.is_greeted and not was_greeted:
             if not (link.greet(b"DEALER") and link.send(encode(Hello(0), 0, self._sender, link.peer, 0))):
@@ -177,7 +183,10 @@ class DirectLinks:
     def close(self, peer: int) -> None:
         """Close the connection to a peer, if there is one."""
         attempts = self._attempts.get(peer)
-        if attempts is None or (link := attempts.link) is None:
+        if attempts is None:
+            return
+        link = attempts.link
+        if link is None:
             return
         if now_ms() - link.ready_ms >= LASTING_MS:
             attempts.backoff_ms = BACKOFF_MS
@@ -198,4 +207,7 @@ class DirectLinks:
     def leave_to_parent(self, *, close: bool) -> None:
         """Give up the sockets in a forked child. Pass `close` unless their descriptors may have been reused."""
         for link in self.by_fd.values():
-            (link.socket.close if close else link.socket.detach)()
+            if close:
+                link.socket.close()
+            else:
+                link.socket.detach()

@@ -141,7 +141,10 @@ class Identities:
     def admit(self, key: bytes) -> tuple[str, bool] | None:
         """Return the user id for a CURVE key and whether it is a member's, or None if the key is not accepted."""
         user_id = self._user_id(key)
-        return None if self._factory_of(user_id) is None else (user_id, user_id == self._role_ids[MEMBER])
+        if self._factory_of(user_id) is None:
+            return None
+        is_member = user_id == self._role_ids[MEMBER]
+        return user_id, is_member
 
     # --- connections --------------------------------------------------------------------------------------------------
 
@@ -153,12 +156,15 @@ class Identities:
                 close_connection(descriptor)
             return None
         known = self._by_descriptor.get(descriptor)
-        if known is not None and known.factory is factory and known.user_id == user_id and known.route == name:
-            return known.route
+        if known is not None and known.route == name:
+            has_same_identity = known.factory is factory and known.user_id == user_id
+            if has_same_identity:
+                return known.route
         for replaced in (known, self._by_route.get(name)):
             if replaced is not None:
                 self._forget(replaced)
-        if (known is None or known.route != name) and self.lacks_share(user_id):
+        is_new = known is None or known.route != name
+        if is_new and self.lacks_share(user_id):
             close_connection(descriptor)  # its handshake overlapped with others. The next one is refused
             return None
         route = factory(name)
@@ -185,7 +191,9 @@ class Identities:
     def evades_shares(self, descriptor: int) -> bool:
         """Return whether a connection should count towards a share, but cannot, because it has sent no frame."""
         connection = self._by_descriptor.get(descriptor)
-        return self._table.has_several and (connection is None or not connection.is_open())
+        if not self._table.has_several:
+            return False
+        return connection is None or not connection.is_open()
 
     def may_reply(self, route: bytes) -> bool:
         """Return whether a route still leads to the connection that has sent the request.

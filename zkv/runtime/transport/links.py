@@ -151,7 +151,8 @@ class Links:
             endpoint = self.endpoint_for(endpoint)
         known = self._links.get(address)
         if known is None or known.endpoint != endpoint:
-            self._open(address, endpoint, self.keyring.candidates()[0] if self.keyring else None)
+            keys = self.keyring.candidates()[0] if self.keyring else None
+            self._open(address, endpoint, keys)
 
     def _open(self, address: int, endpoint: str, keys: CurveKeys | None, *, refresh: bool = True) -> None:
         name = address_selection.name_in(endpoint)
@@ -161,11 +162,10 @@ class Links:
                 resolver.refresh(name)
         # The manager's first address decides which cluster a client uses, so wait briefly for a fresh lookup.
         is_first = address == MANAGER and (MANAGER not in self._links or self._links[MANAGER].target is None)
-        target = (
-            None
-            if is_first and address_selection.is_pending(endpoint)
-            else next(iter(address_selection.targets(endpoint)), None)
-        )
+        if is_first and address_selection.is_pending(endpoint):
+            target = None
+        else:
+            target = next(iter(address_selection.targets(endpoint)), None)
         socket = sockets.dealer(self.context)
         if target is not None:
             try:
@@ -208,7 +208,8 @@ class Links:
                 with suppress(zmq.ZMQError):
                     sockets.disconnect(link.socket, link.target)  # otherwise ZeroMQ retries ten times a second
             return False
-        link.successful_probes += diagnosis.keys is not None
+        if diagnosis.keys is not None:
+            link.successful_probes += 1
         is_outdated = diagnosis.keys not in (None, link.keys) or self._has_wrong_target(link)
         if not (was_unreachable or is_outdated or link.successful_probes >= STALLED_AFTER_PROBES):
             return False  # it may still be connecting, on a slow network
@@ -231,7 +232,10 @@ class Links:
                 self._search(link)
 
     def _search(self, link: _Link) -> None:
-        if link.search_ms is None or (time_ms := now_ms()) < link.search_ms or self._is_connected(link):
+        if link.search_ms is None:  # its endpoint has an IP address
+            return
+        time_ms = now_ms()
+        if time_ms < link.search_ms or self._is_connected(link):
             return
         link.search_ms = time_ms + SEARCH_AGAIN_MS
         address_selection.search(link.endpoint)
@@ -244,11 +248,10 @@ class Links:
         A connected link switches only if its name no longer resolves to its target, which may now belong to another
         process.
         """
-        if (
-            link.search_ms is None
-            or not (targets := address_selection.targets(link.endpoint))
-            or link.target == targets[0]
-        ):
+        if link.search_ms is None:  # its endpoint has an IP address
+            return False
+        targets = address_selection.targets(link.endpoint)
+        if not targets or link.target == targets[0]:
             return False
         if link.target is None:
             return not address_selection.is_pending(link.endpoint)
@@ -291,9 +294,18 @@ class Links:
             self._candidate_ms = min(2 * self._candidate_ms, HANDSHAKE_MAX_MS)
         for endpoint, request in requests:
             is_current = endpoint == self.leaders.current
-            address = MANAGER if is_current else self._candidates.setdefault(endpoint, -1 - len(self._candidates))
+            if is_current:
+                address = MANAGER
+            else:
+                address = self._candidates.setdefault(endpoint, -1 - len(self._candidates))
             link = self._links.get(address)
-            if link is None or ((link.keys != keys or (renews and not is_current)) and not self._is_connected(link)):
+            if link is None:
+                must_open = True
+            else:
+                is_expired = renews and not is_current
+                is_outdated = link.keys != keys or is_expired
+                must_open = is_outdated and not self._is_connected(link)
+            if must_open:
                 with suppress(zmq.ZMQError):
                     self._open(address, endpoint, keys)
             self.send(address, request)
@@ -310,9 +322,9 @@ class Links:
             self.broadcast_ms = time_ms
         known = len(leaders.known)
         frames += [
-            received
-            for received in arrived
-            if leaders.receive(endpoints.get(received[0], former), received[1], time_ms)
+            (source, frame)
+            for source, frame in arrived
+            if leaders.receive(endpoints.get(source, former), frame, time_ms)
         ]
         if len(leaders.known) > known:
             for name in filter(None, map(address_selection.name_in, leaders.known)):
@@ -424,7 +436,6 @@ class Links:
                 return
             except zmq.Again:
                 self.poller.modify(link.socket, READABLE | WRITABLE)
-        # Byte 3 of a frame's header is its kind.
         if frame[wire.KIND_OFFSET] in COALESCED_KINDS:
             self._drop_older(link, frame[wire.KIND_OFFSET])
         if len(link.outbox) < OUTBOX_FRAMES and link.bytes < OUTBOX_BYTES:
@@ -436,7 +447,10 @@ class Links:
         """Record that a frame for the DEALER was small enough for a direct connection, and start one if that is due."""
         link = self._links.get(address)
         is_possible = address > PUBLISH and link is not None and not link.outbox
-        if is_possible and (request := self.direct.port_request(address, frame)) is not None:
+        if not is_possible:
+            return
+        request = self.direct.port_request(address, frame)
+        if request is not None:
             self.send(address, request)
 
     def _connect_direct(self, address: int, reply: bytes) -> None:
@@ -448,7 +462,8 @@ class Links:
         """Send a frame, and wait briefly for the next frame from that peer. Return that frame, or None if none
         arrives.
         """
-        if type(address) is DirectPeer and (direct := self.direct.ready.get(address)) is not None:
+        direct = self.direct.ready.get(address) if type(address) is DirectPeer else None
+        if direct is not None:
             direct.owes_reply = True
             if direct.send(frame):
                 if not direct.wait(FAST_PATH_WAIT_MS):
@@ -510,7 +525,9 @@ class Links:
             if address is None:
                 if self.wakeup is not None and socket == self.wakeup.fd:
                     changed = self.wakeup
-                elif (direct := self.direct.by_fd.get(socket)) is not None:
+                    continue
+                direct = self.direct.by_fd.get(socket)
+                if direct is not None:
                     self.direct.receive(direct, frames)
                 continue
             if event & BROKEN and address >= MANAGER:
@@ -529,7 +546,9 @@ class Links:
                         else:
                             into.append((address, frame))
                         left_bytes -= len(frame)
-                        if left_bytes <= 0 or (not taken and not has_frames(socket)):
+                        if left_bytes <= 0:
+                            break
+                        if taken == 0 and not has_frames(socket):  # cheaper than a failed receive
                             break
                 except zmq.Again:
                     pass

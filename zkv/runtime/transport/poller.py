@@ -59,7 +59,7 @@ class Poller:
         """For each socket with one peer, whether it was connected at the last check."""
         self._single_polls: dict[zmq.Socket[bytes], Poll] = {}
         """A separate poll object for each socket that was passed to `wait_for`."""
-        self._plain: set[zmq.Socket[bytes] | None] = set()
+        self._plain: set[zmq.Socket[bytes]] = set()
         """Sockets that are polled only for readability and are not `paired`."""
 
     @property
@@ -95,7 +95,10 @@ class Poller:
         """Change the events to wait for."""
         self._interest[socket] = events
         self._to_check[socket] = None
-        (self._plain.add if events == READABLE and socket not in self._paired else self._plain.discard)(socket)
+        if events == READABLE and socket not in self._paired:
+            self._plain.add(socket)
+        else:
+            self._plain.discard(socket)
 
     def unregister(self, waited: Any) -> None:
         """Stop polling a socket or descriptor. A ZeroMQ socket must still be open.
@@ -128,11 +131,14 @@ class Poller:
             ready = self._poll.poll(0 if found else timeout_ms)
             if self.is_inherited:
                 return []
-            if len(ready) == 1 and not found and (socket := self._sockets.get(ready[0][0])) in self._plain:
-                # The common case. Skip the check: there usually is a frame, and a failed receive is just as quick.
-                self._to_check[socket] = None  # type: ignore[index]
-                self.slept = True
-                return [(socket, READABLE)]
+            if len(ready) == 1 and not found:
+                descriptor, _ = ready[0]
+                socket = self._sockets.get(descriptor)
+                if socket is not None and socket in self._plain:
+                    # The common case. Skip the check: there usually is a frame, and a failed receive is just as quick.
+                    self._to_check[socket] = None
+                    self.slept = True
+                    return [(socket, READABLE)]
             for descriptor, _ in ready:
                 socket = self._sockets.get(descriptor)
                 if socket is None:

@@ -110,7 +110,10 @@ class Receiver:
                 route = receive(NOW)
                 frame = receive(NOW, copy=False)
                 size = len(frame)
-                if route in self._banned or frame.more or (size > SHORT_BYTES and not may_be_frame(frame.buffer, size)):
+                if route in self._banned or frame.more:  # zkv's messages have one part
+                    self._drop(socket, frame, route)
+                    continue
+                if size > SHORT_BYTES and not may_be_frame(frame.buffer, size):  # check a long frame before copying it
                     self._drop(socket, frame, route)
                     continue
                 if self._identities is not None:
@@ -121,7 +124,9 @@ class Receiver:
                 frames.append((route, frame.bytes))
                 if self._accounts:
                     self._account(route, frame)
-                if limit == 1 or (not taken and not has_frames(socket)):
+                if limit == 1:
+                    return
+                if taken == 0 and not has_frames(socket):  # cheaper than a failed receive
                     return
                 left_bytes -= size
                 counts[route] = count = counts.get(route, 0) + 1
@@ -136,7 +141,9 @@ class Receiver:
         descriptor = int(frame.get(_DESCRIPTOR))
         if type(route) is bytes:
             self._accounts.pop(descriptor, None)
-        elif (account := self._accounts.get(descriptor)) is not None:
+            return
+        account = self._accounts.get(descriptor)
+        if account is not None:
             account.route = route
             account.read_bytes += len(frame) + _ENVELOPE_BYTES
 
@@ -170,7 +177,8 @@ class Receiver:
     def _drop(self, socket: zmq.Socket[bytes], first: zmq.Frame, route: bytes = b"") -> None:
         """Drop a message, and close the connection on which it arrived."""
         if not self._banned.get(route):
-            self.dropped[NOISE] += route not in self._banned
+            # A banned route is not counted again.
+            self.dropped[NOISE] += 0 if route in self._banned else 1
             with suppress(zmq.ZMQError):
                 close_connection(int(first.get(_DESCRIPTOR)))
             if route:
@@ -180,8 +188,9 @@ class Receiver:
         try:
             while frame.more:
                 parts += 1
-                for _ in range(_UNCHECKED_PARTS if parts > STEP_FRAMES else 0):
-                    socket.recv(NOW)
+                if parts > STEP_FRAMES:
+                    for _ in range(_UNCHECKED_PARTS):
+                        socket.recv(NOW)
                 frame = socket.recv(NOW, copy=False)
         except zmq.Again:
             pass

@@ -190,7 +190,9 @@ def _query(name: str) -> tuple[str, ...]:
             ipv4[str(address[0])] = None
         elif len(address) == 4:
             # A link-local address is incomplete without its interface.
-            ipv6[f"{address[0]}%{address[3]}" if address[3] else address[0]] = None
+            host, _port, _flow, interface = address
+            scoped = f"{host}%{interface}" if interface else host
+            ipv6[scoped] = None
     if not ipv4 and not ipv6:
         raise socket.gaierror(socket.EAI_NONAME, "it has no IP address")
     return (*list(ipv4)[:ADDRESSES_LIMIT], *list(ipv6)[:ADDRESSES_LIMIT])

@@ -186,7 +186,10 @@ def read_secrets(source: SecretSource, *, of_member: bool = False) -> tuple[Secr
 
 
 def _read_file(path: str) -> tuple[Secret, ...]:
-    if holds_secret(path) or (re.search("[0-9a-f]{64}", os.path.basename(path)) and not os.path.exists(path)):
+    if holds_secret(path):
+        raise SettingError(NOT_A_PATH)
+    looks_like_key = re.search("[0-9a-f]{64}", os.path.basename(path)) is not None
+    if looks_like_key and not os.path.exists(path):
         raise SettingError(NOT_A_PATH)
     try:
         status = os.stat(path)
@@ -233,7 +236,8 @@ def _is_open_to_others(path: str, status: os.stat_result) -> bool:
 
 def _lines_of_file(data: bytes) -> list[list[str]]:
     lines = [line.split() for line in decode_text(data).splitlines() if line.strip()]
-    return _lines_of_text(lines[0][0]) if list(map(len, lines)) == [1] else lines
+    is_one_word = len(lines) == 1 and len(lines[0]) == 1
+    return _lines_of_text(lines[0][0]) if is_one_word else lines
 
 
 def _lines_of_text(text: object) -> list[list[str]]:
@@ -243,10 +247,12 @@ def _lines_of_text(text: object) -> list[list[str]]:
     if not isinstance(text, str) or len(text) > _FILE_BYTES:
         return []
     words = re.sub(r"\\+[rn\"']|[\"'\ufeff]", " ", text).split()
-    if len(words) == 1 and (found := re.fullmatch(_ONE_LINE, words[0])):
+    found = re.fullmatch(_ONE_LINE, words[0]) if len(words) == 1 else None
+    if found:
         mark, role, keys, user = found.groups()
         words = [word for key in re.findall(r"\.([0-9]+)\.([0-9a-f]+)", keys) for word in (mark, role, *key)]
-        words += [*_USER_LINE.split(), user] if user else []
+        if user:
+            words += [*_USER_LINE.split(), user]
     return [words[start : start + 4] for start in range(0, len(words), 4)]
 
 
@@ -329,7 +335,9 @@ class Keyring:
 
         A member's secret connects as a member if the lesser role is refused, because the shared secrets are off.
         """
-        roles = dict.fromkeys((self._role, MEMBER) if self.secrets[0].role == MEMBER else (self._role,))
+        roles = [self._role]
+        if self.secrets[0].role == MEMBER and self._role != MEMBER:
+            roles.append(MEMBER)
         found = [secret.connector_keys(role) for role in roles for secret in self.secrets]
         return sorted(found, key=lambda keys: keys != self.last_accepted)
 

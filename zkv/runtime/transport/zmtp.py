@@ -64,7 +64,8 @@ class Stream:
     def send(self, frame: bytes) -> bool:
         """Send a frame. Return False if the stream is broken, or the frame is too long for it."""
         size = len(frame)
-        data = (_SHORT_HEADS[size] if size < 256 else _LONG_HEAD.pack(_LONG, size)) + frame
+        head = _SHORT_HEADS[size] if size < 256 else _LONG_HEAD.pack(_LONG, size)
+        data = head + frame
         try:
             return size <= DIRECT_BYTES and self._channel.send(data, NO_SIGNAL) == len(data)
         except OSError as error:
@@ -80,9 +81,15 @@ class Stream:
         except OSError as error:
             raise_if_from_handler(error)
             return None
-        if len(data) > 2 and data[1] == len(data) - 2 and not data[0] and not self._rest and self.is_greeted:
-            return [data[2:]]  # the common case: exactly one short frame
-        return self._parse(self._rest + data) if data else None
+        if not data:  # the peer has closed the connection
+            return None
+        is_at_frame_start = self.is_greeted and not self._rest
+        if is_at_frame_start and len(data) > 2:
+            flags = data[0]
+            size = data[1]
+            if not flags and size == len(data) - 2:
+                return [data[2:]]  # the common case: exactly one short frame
+        return self._parse(self._rest + data)
 
     def _parse(self, data: bytes) -> list[bytes] | None:
         frames: list[bytes] = []

@@ -37,13 +37,14 @@ class Etcd:
                 raise SettingError(url)
             members = [split_endpoint(f"tcp://{member}") for member in found[2].split(",")]
         except SettingError:
-            hint = "; put the password in ETCDCTL_USER=NAME:PASSWORD" * ("@" in url)
+            hint = "; put the password in ETCDCTL_USER=NAME:PASSWORD" if "@" in url else ""
             raise SettingError(
                 f"invalid state: use etcd://HOST:PORT,HOST:PORT/NAME, with a NAME of your choice{hint}"
             ) from None
-        self._prefix = key_of(found[3], "")
-        self._client = EtcdClient(members, tls=bool(found[1]))
-        self._ownership = Ownership(self._client, found[3])
+        tls_suffix, _, name = found.groups()
+        self._prefix = key_of(name, "")
+        self._client = EtcdClient(members, tls=bool(tls_suffix))
+        self._ownership = Ownership(self._client, name)
         self._cluster: Identity | None = None
         self._sizes: dict[str, int] = {}
         """Size in bytes of each page of the shard map."""
@@ -52,7 +53,10 @@ class Etcd:
 
     def read(self, *, whole: bool = True) -> tuple[int, Pages]:
         prefix = self._prefix
-        rows = self._client.get(prefix, end=prefix + "~") if whole else self._client.get(prefix + HEAD)
+        if whole:
+            rows = self._client.get(prefix, end=prefix + "~")
+        else:
+            rows = self._client.get(prefix + HEAD)
         named = {b64decode(row["key"]).decode(errors="replace").removeprefix(prefix): row for row in rows}
         version = int(named[HEAD]["mod_revision"]) if HEAD in named else 0
         pages = {name: b64decode(row.get("value", "")) for name, row in named.items()}

@@ -53,7 +53,9 @@ class Grpc:
             return
         authority = os.environ.get("ETCDCTL_CACERT") or ssl.get_default_verify_paths().cafile
         certificate = os.environ.get("ETCDCTL_CERT")
-        key = certificate and (os.environ.get("ETCDCTL_KEY") or certificate)
+        key = None
+        if certificate:
+            key = os.environ.get("ETCDCTL_KEY") or certificate
         files = [Path(path).read_bytes() if path else None for path in (authority, key, certificate)]
         self._channel = grpc.secure_channel(target, grpc.ssl_channel_credentials(*files), _OPTIONS)
 
@@ -61,8 +63,9 @@ class Grpc:
         """Send a request and return the response. Raises EtcdError or OSError."""
         name, request_schema, response_schema = _METHODS[path]
         method = self._channel.unary_unary(f"/etcdserverpb.{name}")
+        metadata = [("token", token)] if token else None
         try:
-            response = method(encode(request, request_schema), timeout_s, [("token", token)] if token else None)
+            response = method(encode(request, request_schema), timeout_s, metadata)
         except self._grpc.RpcError as error:
             if error.code() == self._grpc.StatusCode.DEADLINE_EXCEEDED:
                 raise TimeoutError("timed out") from error
@@ -82,13 +85,22 @@ def encode(message: Message, schema: Schema) -> bytes:
     parts = []
     for name, given in message.items():
         number, kind = schema[name]
-        values, kind = (given, kind[0]) if isinstance(kind, list) else ([given], kind)
+        if isinstance(kind, list):  # a repeated field
+            values = given
+            kind = kind[0]
+        else:
+            values = [given]
         for value in values:
             if kind is int:
                 parts += [_varint(number << 3 | _VARINT), _varint(value)]
+                continue
+            if kind is bytes:
+                body = b64decode(value)
+            elif kind is str:
+                body = value.encode()
             else:
-                body = b64decode(value) if kind is bytes else value.encode() if kind is str else encode(value, kind)
-                parts += [_varint(number << 3 | _LENGTH_PREFIXED), _varint(len(body)), body]
+                body = encode(value, kind)
+            parts += [_varint(number << 3 | _LENGTH_PREFIXED), _varint(len(body)), body]
     return b"".join(parts)
 
 
@@ -101,19 +113,27 @@ def decode(data: bytes, schema: Schema) -> Message:
         tag, position = _read_varint(data, position)
         value: Any
         value, position = _read_varint(data, position)
-        if tag & 7 == _LENGTH_PREFIXED and position + value <= len(data):
-            value, position = data[position : position + value], position + value
-        elif tag & 7 != _VARINT:
-            raise ValueError(f"field {tag >> 3} is truncated or has an unexpected wire type")
-        if tag >> 3 not in fields:
+        number = tag >> 3
+        wire_type = tag & 7
+        if wire_type == _LENGTH_PREFIXED and position + value <= len(data):
+            end = position + value
+            value = data[position:end]
+            position = end
+        elif wire_type != _VARINT:
+            raise ValueError(f"field {number} is truncated or has an unexpected wire type")
+        if number not in fields:
             continue
-        name, kind = fields[tag >> 3]
+        name, kind = fields[number]
         if isinstance(kind, list):
             message.setdefault(name, []).append(decode(value, kind[0]))
         elif isinstance(kind, dict):
             message[name] = decode(value, kind)
+        elif kind is int:
+            message[name] = int(value)
+        elif kind is bytes:
+            message[name] = str(b64encode(value), "utf-8")
         else:
-            message[name] = int(value) if kind is int else str(b64encode(value) if kind is bytes else value, "utf-8")
+            message[name] = str(value, "utf-8")
     return message
 
 

@@ -119,7 +119,8 @@ class Ownership:
         earlier = self._observation
         is_recent = began_s - self._observed_s < wait_s
         self._observed_s = began_s
-        if earlier is not None and is_recent and earlier.key == key and earlier.revision != seen.revision:
+        has_changed = earlier is not None and earlier.key == key and earlier.revision != seen.revision
+        if has_changed and is_recent:
             raise NameConflict(
                 f"cluster {cluster.id:016x} is run by managers with the NAME {owner!r} in this etcd, but this manager "
                 f"has {self._name!r}: start it with their --state. To change the NAME, stop all of them first"

@@ -34,7 +34,9 @@ def migrate(db: sqlite3.Connection) -> None:
     """
     meta = dict(db.execute("SELECT key, value FROM meta"))
     try:
-        pages = StatePages({}).write([Persist(None, _stored(db, meta)), *_events(db)]) if "cluster" in meta else {}
+        pages = {}
+        if "cluster" in meta:
+            pages = StatePages({}).write([Persist(None, _stored(db, meta)), *_events(db)])
         if "ports" in meta:
             pages["ports"] = b"%d %d" % tuple(map(int, meta["ports"].split()))
     except UsageError:

@@ -128,7 +128,8 @@ class Sqlite:
             return cls(directory)
         except DamagedState as error:
             path = Path(directory or "", FILE_NAME)
-            aside = next(name for number in count(1) if not (name := Path(f"{path}.damaged{number}")).exists())
+            names = (Path(f"{path}.damaged{number}") for number in count(1))
+            aside = next(name for name in names if not name.exists())
             for suffix in ("", "-wal", "-shm"):
                 with suppress(FileNotFoundError):
                     Path(f"{path}{suffix}").rename(f"{aside}{suffix}")
@@ -171,7 +172,7 @@ class Sqlite:
             # After a checkpoint, SQLite overwrites its WAL file from the start instead of extending it.
             with suppress(sqlite3.OperationalError):
                 self._db.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
-            release_bytes = 2 * release_bytes or UNIT_BYTES
+            release_bytes = 2 * release_bytes if release_bytes else UNIT_BYTES
 
     def _refill_reserve(self) -> None:
         if self._reserve is not None:
