@@ -30,7 +30,11 @@ def repeat(
     process = this_process()
 
     def steps() -> Generator[Any, Any, Any]:
-        return this_process() == process and (block is None or block.is_running) and (yield from plan())
+        if this_process() != process:
+            return False
+        if block is not None and not block.is_running:
+            return False
+        return (yield from plan())
 
     stop: Callable[[], object]
     if isinstance(client, Blocking):
@@ -44,7 +48,13 @@ def repeat(
         _TASKS.add(task)
         task.add_done_callback(_TASKS.discard)
         stop = task.cancel
-    return lambda: this_process() == process and stop()  # in a forked child, the event's mutex may stay locked
+
+    def stop_in_own_process() -> object:
+        if this_process() != process:  # in a forked child, the event's mutex may stay locked
+            return False
+        return stop()
+
+    return stop_in_own_process
 
 
 def _run_in_thread(client: PlanRunner, every_s: float, plan: Callable[[], Any], stopped: threading.Event) -> None:

@@ -53,10 +53,12 @@ class WithBlock:
         """An attribute instead of a method, because no signal handler can run before an assignment."""
         self.process = this_process()
         reference = vars(_LOOKED_UP).pop("exit", None)
-        bound = reference and reference()
+        bound = None if reference is None else reference()
         self._exit = reference if bound is not None and bound.args[0] is manager else None
 
     @property
     def is_running(self) -> bool:
         """Whether this process is inside the block."""
-        return not self.has_ended and self.process == this_process() and (not self._exit or self._exit() is not None)
+        if self.has_ended or self.process != this_process():
+            return False
+        return self._exit is None or self._exit() is not None

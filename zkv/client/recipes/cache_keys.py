@@ -108,7 +108,10 @@ def _details(value: Any) -> list[Any]:
         details += [
             [name, _describe(attribute)] for name, attribute in _attributes(value).items() if name not in fields
         ]
-        details += [[name, lost] for name, field_value in fields.items() if (lost := _lost_in_record(field_value))]
+        for name, field_value in fields.items():
+            lost = _lost_in_record(field_value)
+            if lost:
+                details.append([name, lost])
     elif kind.__module__ not in _STANDARD_MODULES and kind is not OrderedDict:
         details.append("__main__" if kind.__module__ in _SCRIPTS else kind.__module__)
         details += [[name, _describe(attribute)] for name, attribute in _attributes(value).items()]
@@ -128,7 +131,10 @@ def _lost_in_record(value: Any) -> list[Any]:
         lost.append(type(value).__qualname__)
     if isinstance(value, dict | list | tuple | set | frozenset):
         items = value.items() if isinstance(value, dict) else value
-        lost += [[index, inner] for index, item in enumerate(items) if (inner := _lost_in_record(item))]
+        for index, item in enumerate(items):
+            inner = _lost_in_record(item)
+            if inner:
+                lost.append([index, inner])
     return lost
 
 

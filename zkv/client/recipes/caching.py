@@ -85,14 +85,14 @@ class _CachedCall:
         self, ops: tuple[int, ...], key: str, value: Any = None, ttl_ms: int = 0, version: int = 0
     ) -> Generator[Step, Any, Any]:
         """Run the operations on one key, in order, and return their replies."""
-        columns = {
-            "values": [value if op in operations.TAKES_VALUE else None for op in ops],
-            "ttls": [ttl_ms * (op in operations.TAKES_TTL) for op in ops] if ttl_ms else None,
-            "operands": [version] * len(ops),
-        }
-        return raise_errors(
-            (yield raw_plan(self._client, ops[0] if len(ops) == 1 else bytes(ops), [key] * len(ops), **columns))
-        )
+        values = [value if op in operations.TAKES_VALUE else None for op in ops]
+        ttls = None
+        if ttl_ms:
+            ttls = [ttl_ms if op in operations.TAKES_TTL else 0 for op in ops]
+        op_column = ops[0] if len(ops) == 1 else bytes(ops)
+        count = len(ops)
+        plan = raw_plan(self._client, op_column, [key] * count, values=values, ttls=ttls, operands=[version] * count)
+        return raise_errors((yield plan))
 
     def lookup_steps(self) -> Generator[Step, Any, Any]:
         try:
@@ -134,9 +134,8 @@ class _CachedCall:
             _COMPUTING.set(previous)
 
     def _read_steps(self) -> Generator[Step, Any, tuple[Any, bool]]:
-        found, *ttls = yield from self._request_steps(
-            (operations.GET, operations.TTL)[: 1 + bool(self._stale_ms)], self._key
-        )
+        ops = (operations.GET, operations.TTL) if self._stale_ms else (operations.GET,)
+        found, *ttls = yield from self._request_steps(ops, self._key)
         with suppress(ZkvError):  # recompute a value that this version of the program cannot decode
             if found.value is not None:
                 result = decode_without_defaults(self._client._codec.decode, found.value)
@@ -168,9 +167,8 @@ class _CachedCall:
                         raise UsageError(
                             f"cannot cache a {type(result).__name__}, which would be read back as a str: return a str"
                         )
-                    written = (yield from self._request_steps((operations.PUT,), self._key, stored, stored_ttl_ms))[
-                        0
-                    ].version
+                    (reply,) = yield from self._request_steps((operations.PUT,), self._key, stored, stored_ttl_ms)
+                    written = reply.version
             except (OutOfMemory, TooLarge) as error:
                 warnings.warn(f"could not cache the result: {type(error).__name__}", RuntimeWarning, stacklevel=5)
             except IncompleteModel as error:

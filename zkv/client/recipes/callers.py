@@ -16,8 +16,10 @@ def current_thread() -> Runner:
     """Return the calling greenlet or thread."""
     # Under eventlet, `threading.current_thread` is the same for all greenlets that `spawn_n` has started.
     greenlet = sys.modules.get("greenlet")
-    if greenlet is not None and (current := greenlet.getcurrent()).parent is not None:
-        return current
+    if greenlet is not None:
+        current = greenlet.getcurrent()
+        if current.parent is not None:  # the main greenlet of a thread has no parent
+            return current
     return threading.current_thread()
 
 
@@ -37,7 +39,9 @@ def has_exited(runner: Runner | None) -> bool:
         return True
     if hasattr(runner, "is_alive"):
         return not runner.is_alive()
-    return bool(runner.dead if hasattr(runner, "dead") else runner.done())
+    if hasattr(runner, "dead"):
+        return bool(runner.dead)
+    return bool(runner.done())
 
 
 class Caller:
@@ -62,10 +66,13 @@ _CALLER: Final[ContextVar[Caller | None]] = ContextVar("zkv caller", default=Non
 
 def caller_in(runner: Runner) -> Caller:
     """Return the caller that the current thread or task is running."""
-    job = (isinstance(runner, threading.Thread) and _executor_job()) or runner
+    job: object = runner
+    if isinstance(runner, threading.Thread):
+        job = _executor_job() or runner
     caller = _CALLER.get()
     if caller is None or caller.job() is not job:
-        _CALLER.set(caller := Caller(runner, job))
+        caller = Caller(runner, job)
+        _CALLER.set(caller)
     return caller
 
 
@@ -74,4 +81,4 @@ def _executor_job() -> object | None:
     frame = sys._getframe().f_back
     while frame is not None and frame.f_code.co_qualname != "_WorkItem.run":
         frame = frame.f_back
-    return frame and frame.f_locals.get("self")
+    return None if frame is None else frame.f_locals.get("self")

@@ -59,15 +59,20 @@ class ChangeFeed:
         """
         if self._watch is not None:
             with suppress(WatchLost):
-                yield from (self._watch.wait_steps(wait_s) if wait_s > 0 else self._watch.catch_up_steps())
+                if wait_s > 0:
+                    yield from self._watch.wait_steps(wait_s)
+                else:
+                    yield from self._watch.catch_up_steps()
                 watch, self._watch = self._watch, None  # if `apply` is interrupted, the next call scans again
                 apply(Changes(False, watch.take_rows()))
                 self._watch = watch
                 return
         self._watch = None
-        if wait_s > 0 and (pause_s := self._next_scan_s - now_s()) > 0:
-            yield Pause(min(wait_s, pause_s))
-            return
+        if wait_s > 0:
+            pause_s = self._next_scan_s - now_s()
+            if pause_s > 0:
+                yield Pause(min(wait_s, pause_s))
+                return
         watch = self._new_watch()
         rows = yield from watch.scan_steps()
         self._next_scan_s = now_s() + RESCAN_S

@@ -35,7 +35,9 @@ class Claim:
 
     def repeats(self, earlier: Claim) -> bool:
         """Return whether the caller would wait for itself if it waited for the earlier claim."""
-        return self.runner is earlier.runner or (self.caller is earlier.caller and has_exited(earlier.runner))
+        if self.runner is earlier.runner:
+            return True
+        return self.caller is earlier.caller and has_exited(earlier.runner)
 
     @property
     def is_abandoned(self) -> bool:
@@ -44,7 +46,9 @@ class Claim:
         The end of a pool's job is not enough, because the code that awaited `to_thread(lock.acquire)` is still at work.
         """
         has_given_up = self.knows_expiry and self.recipient is None
-        return has_given_up or (has_exited(self.caller.runner()) and has_exited(self.runner))
+        if has_given_up:
+            return True
+        return has_exited(self.caller.runner()) and has_exited(self.runner)
 
 
 @dataclass

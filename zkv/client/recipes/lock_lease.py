@@ -110,10 +110,10 @@ class LockLease:
                     version = 0 if entry is None else entry.version
                     has_read = True
                     if version != last_version:
-                        last_version, changed_s = version, now_s()
-                    is_free = (
-                        entry is None or self._state.has_written(entry) or (yield from self._has_expired(entry, step_s))
-                    )
+                        last_version = version
+                        changed_s = now_s()
+                    if entry is not None and not self._state.has_written(entry):
+                        is_free = yield from self._has_expired(entry, step_s)
                 if is_free:
                     self._state.in_doubt = True
                     until_s = self._prepare_write(began_s)
@@ -238,10 +238,11 @@ class LockLease:
                     continue
                 if not in_doubt:
                     yield from self._refresh_version(caller, token)
-                elif self._state.key.is_ours(entry := (yield self._state.key.read())) and self._state.token == token:
-                    self._state.version = entry.version
-                else:
+                    continue
+                entry = yield self._state.key.read()
+                if not self._state.key.is_ours(entry) or self._state.token != token:
                     break
+                self._state.version = entry.version
             if self._state.token == token:  # otherwise the lock had expired, and the next caller has it already
                 self._state.token = None
             yield from self._stamp.delete(stamp_version, self._stamp_timeout_s)
@@ -249,7 +250,8 @@ class LockLease:
             if self._state.local_owner is owner:
                 self._state.release_locally()
         except ZkvError as error:
-            if (in_doubt or error.outcome_unknown) and self._state.token == token:
+            may_be_deleted = in_doubt or error.outcome_unknown
+            if may_be_deleted and self._state.token == token:
                 self._state.until_s = 0.0  # another client may have the lock by now
             if owner is not None and not isinstance(error, LockLost):
                 owner.knows_expiry = True

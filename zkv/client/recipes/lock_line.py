@@ -86,7 +86,8 @@ class LockLine:
             secrets.token_bytes(ID_BYTES), self._client.manager, self._shared.decided, self._step_s, now_ms
         )
         yield from attempt.lock({shard: Share([], [], [Op(operations.DELETE, key)], [0])}, 1000 * self._deadline_s)
-        self.has_waited |= bool(attempt.contended)
+        if attempt.contended:
+            self.has_waited = True
         return bool(attempt.contended)
 
     def _step_s(self) -> float:

@@ -67,7 +67,12 @@ class LockRecord:
 
     def state(self, version: int, value: Any = None) -> str:
         """Return a string that identifies one write of the lock. Without a `value`, the write is this owner's."""
-        owner = self._owner if value is None else value[0] if isinstance(value, list) and value else ""
+        if value is None:
+            owner = self._owner
+        elif isinstance(value, list) and value:
+            owner = value[0]
+        else:
+            owner = ""
         return f"{version} {owner!s:.32}"
 
     def is_ours(self, entry: Entry | None) -> bool:

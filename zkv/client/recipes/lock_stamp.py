@@ -57,7 +57,12 @@ class LockStamp:
         self, state: str, timeout_s: float, *, age_s: float = 0.0, if_version: int | None = None
     ) -> Generator[Step, Any, int]:
         """Record that the lock has been in `state` for `age_s`. Return the stamp's version, or 0 after a failure."""
-        op, operands = (operations.PUT, None) if if_version is None else (operations.PUT_IF_VERSION, [if_version])
+        if if_version is None:
+            op = operations.PUT
+            operands = None
+        else:
+            op = operations.PUT_IF_VERSION
+            operands = [if_version]
         ttl_ms = max(1, STAMP_TTL_MS - int(1000 * age_s))
         found = yield from self._request_steps(op, 1, timeout_s, values=[state], ttls=[ttl_ms], operands=operands)
         return found[0].version if found and found[0].status == wire.OK else 0

@@ -103,9 +103,15 @@ class LockState:
         failure = self.failures.get(caller)
         handled = self.failures.being_handled()
         if failure is None:  # a later claim may be the handler's own retry
-            return handled if handled and owner and owner.number <= handled.last_claim else None
+            if handled and owner and owner.number <= handled.last_claim:
+                return handled
+            return None
         may_be_handed = failure.last_claim < self._first_busy_claim and owner not in self.acquiring and not self.block
-        return None if may_be_handed and not (handled or failure.is_takeover) else failure
+        if not may_be_handed:
+            return failure
+        if handled or failure.is_takeover:
+            return failure
+        return None
 
     def is_second_release(self, caller: Caller) -> bool:
         """Return whether a former holder would free the lock of another caller that is inside its `with` block.
@@ -177,7 +183,8 @@ class LockState:
 
         If the release failed, the next `acquire` must check whether this owner still has the lock.
         """
-        self.in_doubt |= self.token is not None
+        if self.token is not None:
+            self.in_doubt = True
         self.token = self.block = self.local_owner = None
         self._end_turn()
 

@@ -117,7 +117,9 @@ class MirrorOperations(Mapping[str, V_co]):
         limit_s = checked_wait_s(seconds(timeout_s), self._client.timeout_s)
         began_s = now_s()
         self._current_values()
-        while self._confirmed_s < began_s and (key is None or self._versions.get(key, -1) < version):
+        while self._confirmed_s < began_s:
+            if key is not None and self._versions.get(key, -1) >= version:
+                return
             self._wanted_s = max(self._wanted_s, began_s)
             if now_s() - began_s > limit_s:
                 if self._denial:
@@ -160,12 +162,14 @@ class MirrorOperations(Mapping[str, V_co]):
             for changes in scanned:
                 self._apply(feed, changes)
             repeat(self._client, 0.0, partial(_follow, weakref.ref(self), feed))
-            self._confirmed_s, self._running_in = began_s, None if self._is_closed else this_process()
+            running_in = None if self._is_closed else this_process()
+            self._confirmed_s, self._running_in = began_s, running_in
 
     def _update_steps(self, feed: ChangeFeed, *, confirms: bool) -> Generator[Step, Any, None]:
         began_s = now_s()
+        wait_s = 0.0 if confirms else POLL_S
         try:
-            yield from feed.update_steps(partial(self._apply, feed), 0.0 if confirms else POLL_S)
+            yield from feed.update_steps(partial(self._apply, feed), wait_s)
         except ClosedError:
             self.close()
             raise
@@ -181,7 +185,8 @@ class MirrorOperations(Mapping[str, V_co]):
     def _apply(self, feed: ChangeFeed, changes: Changes) -> None:
         if feed is not self._feed:
             return  # the mirror has been restarted with another feed
-        values, versions = ({}, {}) if changes.is_snapshot else (self._values, self._versions)
+        values = {} if changes.is_snapshot else self._values
+        versions = {} if changes.is_snapshot else self._versions
         for key, version, stored in changes.rows:
             name = key[len(self.prefix) :]
             if stored is not None:
@@ -201,7 +206,8 @@ def _follow(mirror_ref: weakref.ref[MirrorOperations], feed: ChangeFeed) -> Gene
     mirror = mirror_ref()
     if mirror is None or mirror._is_closed or mirror._feed is not feed:
         return False
-    yield from mirror._update_steps(feed, confirms=mirror._wanted_s > mirror._confirmed_s or mirror.age_s > CONFIRM_S)
+    is_awaited = mirror._wanted_s > mirror._confirmed_s
+    yield from mirror._update_steps(feed, confirms=is_awaited or mirror.age_s > CONFIRM_S)
     return True
 
 

@@ -74,7 +74,10 @@ class GroupPart(NamedTuple):
     @classmethod
     def of(cls, item: Item) -> Self | None:
         """Return the part that an item holds, or None if it is another item."""
-        return cls._make((*item[2:-1], list(map(PendingRun._make, item[-1])))) if item[:2] == _GROUP_PART else None
+        if item[:2] != _GROUP_PART:
+            return None
+        pending = list(map(PendingRun._make, item[-1]))
+        return cls._make((*item[2:-1], pending))
 
 
 def needs_groups(item: Item) -> bool:
@@ -104,15 +107,18 @@ def read_stream(*, always_counts_added: bool = True) -> Reading:
     if result is None:
         return
     page = first = StreamPage(*result)
-    ends = (ZERO_ID, ZERO_ID, True) if first.origin == ZERO_ID else (first.last, first.trimmed, first.is_exact)
-    bounds = Bounds(*ends, first.max_age_ms)
+    if first.origin == ZERO_ID:
+        bounds = Bounds(ZERO_ID, ZERO_ID, True, first.max_age_ms)
+    else:
+        bounds = Bounds(first.last, first.trimmed, first.is_exact, first.max_age_ms)
     has_groups = False
     result = yield ("stream.info",)
     if result:
         info = StreamInfo(*result)
         has_groups = info.groups > 0
         max_deleted = min(info.max_deleted, bounds.last)
-        is_counted = always_counts_added or has_groups or info.keeps_unhandled or max_deleted != ZERO_ID
+        uses_new_features = has_groups or info.keeps_unhandled or max_deleted != ZERO_ID
+        is_counted = always_counts_added or uses_new_features
         added = info.added if is_counted and info.added > info.length else 0
         bounds = bounds._replace(added=added, max_deleted=max_deleted, keeps_unhandled=info.keeps_unhandled)
     yield [bounds.item(), *zip(page.ids, page.values, strict=True)]
@@ -120,7 +126,9 @@ def read_stream(*, always_counts_added: bool = True) -> Reading:
     while page.has_more:
         after = page.ids[-1]
         result = yield "stream.read", after, end, BRIEF_ITEMS, False
-        if result is None or (page := StreamPage(*result)).origin != first.origin:  # the stream has been deleted
+        if result is not None:
+            page = StreamPage(*result)
+        if result is None or page.origin != first.origin:  # the stream has been deleted
             yield [_gap(bounds, bounds.last)]
             return
         gap = [_gap(bounds, page.trimmed)] if page.trimmed > after else []
@@ -136,8 +144,10 @@ def _gap(bounds: Bounds, trimmed: bytes) -> Item:
 def _read_groups(bounds: Bounds) -> Reading:
     # The groups have counted the entries that were trimmed since they were read, so the copy must drop those too.
     result = yield "stream.read", MAX_ID, None, 0, False
-    if result and (trimmed := min(StreamPage(*result).trimmed, bounds.last)) > bounds.trimmed:
-        yield [_gap(bounds, trimmed)]
+    if result:
+        trimmed = min(StreamPage(*result).trimmed, bounds.last)
+        if trimmed > bounds.trimmed:
+            yield [_gap(bounds, trimmed)]
     low = b""
     has_more = True
     while has_more:
@@ -151,29 +161,39 @@ def _read_group(counts: GroupCounts, last: bytes) -> Reading:
     """Read one group of a stream whose copy ends with the id `last`."""
     name = counts.name
     position = counts.position
-    if position > last and (info := (yield ("stream.info",))) and position <= StreamInfo(*info).last:
-        position = last  # it has passed entries that the copy does not have
+    if position > last:
+        info = yield ("stream.info",)
+        if info and position <= StreamInfo(*info).last:
+            position = last  # it has passed entries that the copy does not have
     part = GroupPart(name, position, counts.entries_read)
     low = b""
     has_more = counts.consumers > 0
-    while has_more and (result := (yield "consumer.page", name, low)):
+    while has_more:
+        result = yield "consumer.page", name, low
+        if not result:
+            break
         page = ConsumerPage(*result)
         part = part._replace(consumers=[row[0] for row in page.consumers])
         has_more = page.has_more
         if has_more:
             yield [part.item()]
-            part, low = GroupPart(name), part.consumers[-1] + b"\0"
+            low = part.consumers[-1] + b"\0"
+            part = GroupPart(name)
     low = b""
     has_more = counts.pending > 0
     while has_more:
         rows, has_more = (yield "group.pending", name, low) or ((), False)
         part = part._replace(pending=[run for run in map(PendingRun._make, rows) if run.first <= last])
-        has_more = has_more and len(part.pending) == len(rows)
+        if len(part.pending) != len(rows):  # the remaining runs are beyond the end of the copy
+            break
         if has_more:
             yield [part.item()]
-            part, low = GroupPart(name), part.pending[-1].last + b"\0"
-    if counts.pending and (result := (yield "group.counts", name)):  # some may have been dropped as trimmed meanwhile
-        counts = GroupCounts(*result)
+            low = part.pending[-1].last + b"\0"
+            part = GroupPart(name)
+    if counts.pending:  # some may have been dropped as trimmed meanwhile
+        result = yield "group.counts", name
+        if result:
+            counts = GroupCounts(*result)
     yield [part._replace(trimmed=_trimmed_and_not_pending(counts)).item()]
 
 
@@ -190,9 +210,12 @@ def pages_of(reading: Reading, call: Callable[..., Any]) -> Iterator[list[Item]]
             step = reading.send(result)
         except StopIteration:
             return
-        result = None if isinstance(step, list) else call(*step)
-        if step and isinstance(step, list):
-            yield step
+        if isinstance(step, list):
+            result = None
+            if step:
+                yield step
+        else:
+            result = call(*step)
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
@@ -227,7 +250,8 @@ def writing_calls(
         yield ("stream.keep", True), 1
     if last > newest or bounds.max_age_ms:
         yield ("stream.restore", last, bounds.trimmed, bounds.is_exact, bounds.max_age_ms), 1
-    if (bounds.added > length or bounds.max_deleted != ZERO_ID) and stores_totals():
+    has_totals = bounds.added > length or bounds.max_deleted != ZERO_ID
+    if has_totals and stores_totals():
         yield ("stream.set_last", last, max(bounds.added, length), bounds.max_deleted), 1
 
 
@@ -235,8 +259,10 @@ def _group_calls(part: GroupPart) -> Iterator[tuple[Call, int]]:
     if part.position is not None:
         yield ("group.create", part.name, part.position, part.entries_read, True), 1
     for start in range(0, len(part.consumers), BRIEF_ITEMS):
-        yield ("consumer.create", part.name, names := part.consumers[start : start + BRIEF_ITEMS]), len(names)
+        names = part.consumers[start : start + BRIEF_ITEMS]
+        yield ("consumer.create", part.name, names), len(names)
     for start in range(0, len(part.pending), CLAIMS_AT_ONCE):
-        yield ("group.put", part.name, runs := part.pending[start : start + CLAIMS_AT_ONCE], 0), 4 * len(runs)
+        runs = part.pending[start : start + CLAIMS_AT_ONCE]
+        yield ("group.put", part.name, runs, 0), 4 * len(runs)
     if part.trimmed:
         yield ("group.put", part.name, (), part.trimmed), 1

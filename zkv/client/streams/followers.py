@@ -216,7 +216,9 @@ class FollowerOperations(Generic[V]):
         seen = self._seen
         if seen is not None and not self._is_in_doubt and left_s > 0:
             call = self._call_for(BRIEF_ITEMS)
-            version = seen.version - seen.page.has_more  # the wait for an older version ends at once, but is shared
+            version = seen.version
+            if seen.page.has_more:
+                version -= 1  # the wait for an older version ends at once, but is shared
             client = cast("WaitingClient", self._owner)
             wait_s = min(left_s, WAIT_S)
             began_s = now_s()
@@ -234,7 +236,9 @@ class FollowerOperations(Generic[V]):
                 )
                 return False  # another follower may have received this page some time ago
         self._is_in_doubt = True
-        self._accept((yield from self._read_steps(BRIEF_ITEMS, None if seen is None and left_s == inf else READ_S)))
+        timeout_s = None if seen is None and left_s == inf else READ_S
+        view = yield from self._read_steps(BRIEF_ITEMS, timeout_s)
+        self._accept(view)
         return not self._is_in_doubt
 
     def _call_for(self, limit: int) -> Sequence[Any]:
@@ -242,7 +246,8 @@ class FollowerOperations(Generic[V]):
         after = self._position or ZERO_ID
         if not cast(CollectionCalls, self._owner)._knows_feature(features.FOLLOWED_STREAMS):
             return "stream.read", after, None, limit, False
-        return "stream.follow", after, limit, self._seen.lineage.mark if self._seen and self._seen.lineage else 0
+        mark = self._seen.lineage.mark if self._seen and self._seen.lineage else 0
+        return "stream.follow", after, limit, mark
 
     def _read_steps(self, limit: int, timeout_s: float | None) -> Procedure[View]:
         if self._seen is None:

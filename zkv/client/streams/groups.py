@@ -47,9 +47,11 @@ UNAWAITED: Final[set[weakref.ref[AsyncGroup]]] = set()
 
 def stored_name(name: str) -> bytes:
     """Return the stored form of a group's name. Raise UsageError if it is invalid."""
-    with suppress(UnicodeEncodeError):
-        if isinstance(name, str) and len(stored := name.encode(errors="surrogateescape")) <= GROUP_NAME_BYTES:
-            return stored
+    if isinstance(name, str):
+        with suppress(UnicodeEncodeError):
+            stored = name.encode(errors="surrogateescape")
+            if len(stored) <= GROUP_NAME_BYTES:
+                return stored
     raise UsageError(f"the name of a group must be a str of up to {GROUP_NAME_BYTES} bytes in UTF-8, not {short(name)}")
 
 
@@ -150,7 +152,8 @@ class GroupOperations(WorkerOperations[V]):
         """Create the group unless it exists, or this object has already done so."""
         seen = self._seen
         if seen is None:
-            seen = yield from self._create_steps(ZERO_ID if self._from_start else None)
+            position = ZERO_ID if self._from_start else None
+            seen = yield from self._create_steps(position)
             yield from self._read_setting(seen)
         return seen
 
@@ -237,7 +240,8 @@ class GroupOperations(WorkerOperations[V]):
 
     def _wait_steps(self, most: int, until_s: float) -> Procedure[bool]:
         while (left_s := until_s - now_s()) > 0:
-            if any((yield from wait_for(self._client, [Item(self._key, self._stored_name, most=most)], left_s))):
+            wake_ups = yield from wait_for(self._client, [Item(self._key, self._stored_name, most=most)], left_s)
+            if any(wake_ups):
                 self._is_woken = True
                 return True
         return False

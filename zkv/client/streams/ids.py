@@ -67,10 +67,13 @@ def id_text(packed: bytes) -> StreamId:
 
 
 def _parts(text: Any, name: str, *, may_be_open: bool) -> tuple[int, int | None]:
-    if isinstance(text, str) and (match := _ID.fullmatch(text)):
+    match = _ID.fullmatch(text) if isinstance(text, str) else None
+    if match:
         ms = int(match[1])
         sequence = None if match[2] == "*" else int(match[2] or 0)
-        if max(ms, sequence or 0) < 2**64 and (may_be_open or sequence is not None):
+        fits = max(ms, sequence or 0) < 2**64
+        is_complete_enough = may_be_open or sequence is not None
+        if fits and is_complete_enough:
             return ms, sequence
     raise UsageError(f'{name} must be text like "1700000000000-0", with two numbers of 64 bits, not {short(text)}')
 

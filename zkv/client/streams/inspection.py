@@ -71,7 +71,8 @@ class GroupInspector:
             return None
         job = JobInfo(str(id_text(wanted)), "ready", page.values[0], 0, 0, None)
         runs, _ = self._call("pending", wanted)
-        if runs and (run := PendingRun(*runs[0])).first <= wanted:
+        run = PendingRun(*runs[0]) if runs else None
+        if run is not None and run.first <= wanted:
             return job._replace(state=_state_of(run), tries=run.tries, due_in_ms=run.due_in_ms or None, cause=run.cause)
         return job if wanted > position else None
 

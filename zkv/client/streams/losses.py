@@ -69,8 +69,10 @@ def loss_between(before: View, now: View, position: bytes, passed: bytes) -> str
         return _REMOVED if position < page.trimmed else None
     if now.has_begun and page.origin <= passed:
         return _REPLACED
-    if now.has_begun and page.origin <= page.trimmed and (reason := loss_at_start(page, position)):
-        return reason
+    if now.has_begun and page.origin <= page.trimmed:
+        reason = loss_at_start(page, position)
+        if reason:
+            return reason
     if before.lineage and now.lineage and before.lineage.since == now.lineage.since:
         return _loss_by_lineage(before, before.lineage, now.lineage, position)
     return _loss_by_ids(before, page, position)
@@ -80,7 +82,8 @@ def _loss_by_lineage(before: View, old: Lineage, new: Lineage, position: bytes) 
     """Return None if no stream has ended, or only the one that the follower has read to its end."""
     if not before.has_begun:
         return None if new.ended == old.ended else _REMOVED
-    return None if new.ended.anchor == old.anchor and new.ended.last <= _read_up_to(before, position) else _REMOVED
+    was_read_to_its_end = new.ended.anchor == old.anchor and new.ended.last <= _read_up_to(before, position)
+    return None if was_read_to_its_end else _REMOVED
 
 
 def _loss_by_ids(before: View, page: StreamPage, position: bytes) -> str | None:

@@ -88,7 +88,9 @@ class StreamOperations(CollectionOperations, Generic[V]):
 
     def _add_one(self, rows: Sequence[tuple[bytes, Any]]) -> Procedure[Any]:
         ids = yield from self._add(rows)
-        return ids and ids[0]
+        if not ids:  # a transaction has buffered the row
+            return ids
+        return ids[0]
 
     def _add(self, rows: Sequence[tuple[bytes, Any]]) -> Procedure[Any]:
         """Add (packed id, encoded value) rows. Return their ids, or None if a transaction has buffered them."""
@@ -104,7 +106,9 @@ class StreamOperations(CollectionOperations, Generic[V]):
                 yield from follower._start_steps()
         for part in self._parts(rows, BRIEF_ITEMS // 2):
             steps = self._add_part(part, is_blind=is_blind)
-            ids += yield from self._continuing(steps) if ids else steps
+            if ids:
+                steps = self._continuing(steps)
+            ids += yield from steps
         return ids if len(ids) == len(rows) else None
 
     def _add_part(self, rows: Sequence[tuple[bytes, Any]], *, is_blind: bool) -> Procedure[list[StreamId]]:
@@ -161,7 +165,10 @@ class StreamOperations(CollectionOperations, Generic[V]):
         ids = list(page.ids)
         values = list(page.values)
         while page.has_more and len(ids) < most:
-            low, high = (low, ids[-1]) if reverse else (ids[-1], high)
+            if reverse:
+                high = ids[-1]
+            else:
+                low = ids[-1]
             page = StreamPage(*(yield from self._call("read", low, high, most - len(ids), reverse)))
             ids += page.ids
             values += page.values
@@ -170,7 +177,10 @@ class StreamOperations(CollectionOperations, Generic[V]):
     def _await_page(self, call: Sequence[Any], until_s: float) -> Procedure[StreamPage]:
         """Return the first result of a read that has an entry, or the last one before `until_s`."""
         result, version = yield versioned_call_plan(self._key, call)
-        while not StreamPage(*result).ids and (left_s := until_s - now_s()) > 0:
+        while not StreamPage(*result).ids:
+            left_s = until_s - now_s()
+            if left_s <= 0:
+                break
             evaluated = call if version else None  # for a missing stream, the call would report vanished entries
             (change,) = yield from self._owner._wait_for([Change(self._key, version, evaluated)], min(left_s, _WAIT_S))
             if change is not None and change.is_known and evaluated:
@@ -197,7 +207,11 @@ class StreamOperations(CollectionOperations, Generic[V]):
 
     def _item_call_steps(self, *after: Any) -> Procedure[Sequence[Any]]:
         """Return the call whose result is whether the stream has an entry after an id, by default its present last."""
-        return "stream.has_after", packed_id(after[0] if after else (yield from self._last_id_steps()))
+        if after:
+            entry_id = after[0]
+        else:
+            entry_id = yield from self._last_id_steps()
+        return "stream.has_after", packed_id(entry_id)
 
     @operation
     def trim(self, maxlen: int | None = None, *, before: str | None = None) -> Generator[Step, Any, int]:
@@ -237,7 +251,9 @@ class StreamOperations(CollectionOperations, Generic[V]):
             has_more = True
             while has_more:
                 call = self._call("delete", part)
-                removed, has_more = yield from self._continuing(call) if total else call
+                if total:
+                    call = self._continuing(call)
+                removed, has_more = yield from call
                 total += removed
         return total
 
@@ -272,10 +288,11 @@ class StreamOperations(CollectionOperations, Generic[V]):
         found: list[GroupCounts] = []
         has_more = True
         while has_more:
-            rows, has_more = (yield from self._call("group.page", found[-1].name + b"\0" if found else b"")) or (
-                (),
-                False,
-            )
+            low = found[-1].name + b"\0" if found else b""
+            page = yield from self._call("group.page", low)
+            if not page:
+                break
+            rows, has_more = page
             found += map(GroupCounts._make, rows)
         return {group.name.decode(errors="surrogateescape"): counts_of(group) for group in found}
 

@@ -56,15 +56,16 @@ def error_of(cause: bytes) -> JobError | None:
         return None
     if cause == EXPIRED_CAUSE:
         return EXPIRED
-    name, message, traceback, *_ = *cause.decode(errors="replace").split("\0", 2), "", ""
+    name, _, rest = cause.decode(errors="replace").partition("\0")
+    message, _, traceback = rest.partition("\0")
     return JobError(name, message, traceback)
 
 
 def _type_name(error: BaseException) -> str:
     kind = type(error)
-    return (
-        kind.__qualname__ if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}.{kind.__qualname__}"
-    )
+    if kind.__module__ in ("builtins", "__main__"):
+        return kind.__qualname__
+    return f"{kind.__module__}.{kind.__qualname__}"
 
 
 def _message(error: BaseException) -> str:
@@ -95,7 +96,9 @@ def _unless_broken(describe: Callable[[], _T]) -> _T | None:
 def _start(text: str, most_bytes: int) -> bytes:
     """Encode as much of the start of a text as fits. NUL and surrogates become escape sequences."""
     data = text[: most_bytes + 1].replace("\0", "\\x00").encode(errors="backslashreplace")
-    return data if len(data) <= most_bytes else _whole_characters(data[: most_bytes - len(_ELLIPSIS)]) + _ELLIPSIS
+    if len(data) <= most_bytes:
+        return data
+    return _whole_characters(data[: most_bytes - len(_ELLIPSIS)]) + _ELLIPSIS
 
 
 def _whole_characters(data: bytes) -> bytes:

@@ -126,7 +126,13 @@ class QueueInspector:
                 if after is None or not after.startswith(line):
                     break
                 for name, stored, priority, delay_ms, tries, is_last in rows:
-                    if state == (_STATE_IF_NOT_DUE.get(line, "ready") if delay_ms else "dead" if is_last else "ready"):
+                    if delay_ms:
+                        found_state = _STATE_IF_NOT_DUE.get(line, "ready")
+                    elif is_last:
+                        found_state = "dead"
+                    else:
+                        found_state = "ready"
+                    if found_state == state:
                         yield JobInfo(_id_text(name), state, stored, priority, tries, delay_ms or None)
 
     def dead_letters(self, ids: Collection[str] | None = None) -> list[Job]:
@@ -134,7 +140,10 @@ class QueueInspector:
         claims: dict[str, int | OldJob] = {}
         skipped = 0
         with suppress(Unsupported):
-            while (ids is None or len(claims) < len(ids)) and (page := self._call("dead", skipped, PAGE_JOBS)):
+            while ids is None or len(claims) < len(ids):
+                page = self._call("dead", skipped, PAGE_JOBS)
+                if not page:
+                    break
                 skipped += len(page)
                 claims.update(
                     (_id_text(name), claim) for name, claim, *_ in page if ids is None or _id_text(name) in ids

@@ -168,7 +168,8 @@ class Job(Generic[V_co]):
 
     def __repr__(self) -> str:
         source = self._queue._source
-        return f"<Job {self.id} of {repr(source.name) if source.stream is None else source}, attempt {self.tries}>"
+        origin = repr(source.name) if source.stream is None else source
+        return f"<Job {self.id} of {origin}, attempt {self.tries}>"
 
     def _is_overdue(self, front_end: type, how: str) -> bool:
         if not isinstance(self._queue, front_end):
@@ -216,7 +217,8 @@ class Job(Generic[V_co]):
             except (Unavailable, TimedOut) as failure:
                 if now_s() > self._due_s:
                     raise
-                may_be_done |= failure.outcome_unknown
+                if failure.outcome_unknown:
+                    may_be_done = True
             yield Pause(RETRY_S)
 
     def __enter__(self) -> Self:
@@ -246,7 +248,9 @@ class Job(Generic[V_co]):
 
 def _raised(kind: object, error: BaseException | None) -> BaseException | None:
     """Return the exception that has ended a block. A program that calls `__exit__` itself may pass only its class."""
-    return error if error is not None or kind is None else Exception()
+    if error is None and kind is not None:
+        return Exception()
+    return error
 
 
 def checked_jobs(jobs: Sequence[Job], source: JobSource, namespace: str | None) -> list[Job]:

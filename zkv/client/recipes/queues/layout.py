@@ -53,9 +53,11 @@ def new_rows(codec: Encoding, values: Iterable[Any], delay_s: Duration, priority
 
 def checked_id(job_id: str) -> bytes:
     """Return the stored form of a job's id. Raise UsageError if it is invalid."""
-    with suppress(UnicodeEncodeError):
-        if isinstance(job_id, str) and 0 < len(stored := job_id.encode()) <= ID_BYTES:
-            return stored
+    if isinstance(job_id, str):
+        with suppress(UnicodeEncodeError):
+            stored = job_id.encode()
+            if 0 < len(stored) <= ID_BYTES:
+                return stored
     raise UsageError(f"the id of a job must be a str of 1 to {ID_BYTES} bytes in UTF-8, not {short(job_id)}")
 
 
@@ -83,7 +85,10 @@ def queue_of_old_job(key: str) -> str | None:
 
 def collection_of_old_key(key: object) -> str | None:
     """Return the key of a queue's collection if `key` holds one of its old jobs or their values, and otherwise None."""
-    if type(key) is str and (found := _OLD_KEY.fullmatch(key)):
+    if type(key) is not str:
+        return None
+    found = _OLD_KEY.fullmatch(key)
+    if found:
         with suppress(UsageError):
             return QueueKeys(_unescaped(found[1])).collection
     return None

@@ -85,7 +85,10 @@ class LegacyQueue:
         if not migration.progress.has_scanned:
             yield from self._has_collections()
         yield from migration.start_if_due()
-        return migration.is_active and (not (yield from self._has_collections()) or self.has_ready)
+        if not migration.is_active:
+            return False
+        has_collections = yield from self._has_collections()
+        return not has_collections or self.has_ready
 
     def assume_new(self) -> Procedure[None]:
         """Skip the first scan of a queue that has only just been created."""
@@ -127,7 +130,8 @@ class LegacyQueue:
 
     def change(self, verb: str, claims: Sequence[Any], *arguments: Any) -> Procedure[list[bool]]:
         """Apply done, extend, release or revive to the claims of deliveries. Return whether each was still valid."""
-        ids = yield from self._jobs.change(claims, None if verb == "done" else partial(_CHANGES[verb], *arguments))
+        change = None if verb == "done" else partial(_CHANGES[verb], *arguments)
+        ids = yield from self._jobs.change(claims, change)
         return [claim.id in ids for claim in claims]
 
     def counts(self) -> Procedure[Counter[str]]:
@@ -137,14 +141,19 @@ class LegacyQueue:
     def clear(self) -> Procedure[int]:
         """Delete the old jobs, and return their number."""
         yield from self.migration.start_if_due()
-        return 0 if self.migration.is_settled else (yield from self._jobs.clear())
+        if self.migration.is_settled:
+            return 0
+        return (yield from self._jobs.clear())
 
     # --- looking without moving ---------------------------------------------------------------------------------------
 
     def snapshot(self, *, is_quick: bool = False) -> Procedure[OldSnapshot]:
         """Return the old jobs as they are now. Nothing is written. A quick look skips large shards."""
         jobs, _ = yield from self._jobs.scan(is_quick=is_quick)
-        return OldSnapshot.of(jobs, (yield from self._jobs.read_clock()) if jobs else None)
+        clock_ms = None
+        if jobs:
+            clock_ms = yield from self._jobs.read_clock()
+        return OldSnapshot.of(jobs, clock_ms)
 
     def inspect(self) -> Procedure[OldSnapshot]:
         """Return a snapshot. It is a quick one if old jobs are unlikely and a full scan would read all keys."""
@@ -159,13 +168,15 @@ class LegacyQueue:
 
 
 def _extended(hide_ms: int, at_least: bool, job: OldJob, now_ms: int) -> OldJob:
-    return job._replace(due_ms=max(now_ms + hide_ms, job.due_ms * at_least))
+    earliest_ms = job.due_ms if at_least else 0
+    return job._replace(due_ms=max(now_ms + hide_ms, earliest_ms))
 
 
 def _released(delay_ms: int, is_unused: bool, job: OldJob, now_ms: int) -> OldJob:
     is_dead = job.is_last_attempt and not is_unused
     due_ms = now_ms + delay_ms if delay_ms and not is_dead else 0
-    return job._replace(due_ms=due_ms, tries=job.tries - is_unused, is_last_attempt=is_dead, holder=0)
+    tries = job.tries - 1 if is_unused else job.tries
+    return job._replace(due_ms=due_ms, tries=tries, is_last_attempt=is_dead, holder=0)
 
 
 def _revived(job: OldJob, _: int) -> OldJob:

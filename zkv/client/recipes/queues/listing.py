@@ -153,7 +153,12 @@ def listing_steps(kv: ClientIdentity, namespace: str | None) -> Procedure[Listin
         rows, sizes = yield from _read_index(kv, cluster, operations.QUEUES, namespace, wanted, listing)
     except Unsupported:
         return None
-    listing.queues = {queue: QueueSummary(*row) for key, *row in rows if (queue := _queue_under(key))}
+    queues = {}
+    for key, *figures in rows:
+        queue = _queue_under(key)
+        if queue:
+            queues[queue] = QueueSummary(*figures)
+    listing.queues = queues
     listing.entries = sum(sizes.values())
     with suppress(Unsupported):
         available = sizes.keys()
@@ -223,8 +228,11 @@ def _evaluation(*call: Any) -> bytes:
 def _queue_under(stored: str | bytes) -> QueueId | None:
     """Return the queue whose collection has this stored key, or None if no queue has it."""
     namespace, key = split(stored)
+    if not isinstance(key, str):
+        return None
     with suppress(UsageError):
-        if isinstance(key, str) and QueueKeys(name := queue_name(key)).collection == key:
+        name = queue_name(key)
+        if QueueKeys(name).collection == key:
             return QueueId(namespace or "", name)
     return None
 
@@ -241,13 +249,15 @@ def has_old_clock(kv: Client, namespace: str = "") -> bool:
 def scan_for_queues(kv: Client, namespace: str | None = None) -> ScanResult:
     """Scan the keys of a namespace for queues, or all keys if it is None. Raises ZkvError."""
     result = ScanResult()
-    for prefix in (KEY_PREFIX, MARKER) if namespace is None else (_prefix(namespace) + KEY_PREFIX,):
+    prefixes = (KEY_PREFIX, MARKER) if namespace is None else (_prefix(namespace) + KEY_PREFIX,)
+    for prefix in prefixes:
         scan = Scan(wire.SCAN_KEYS, prefix, stored=True)
         while not scan.done:
             keys = [key for page in kv._next_pages(scan) for key in map(str, page.keys) if KEY_PREFIX in key]
             result.collections += filter(_queue_under, keys)
             found = {QueueId(*queue): summarize_old(old) for queue, old in kv._run(read_snapshots(kv, keys)).items()}
-            result.old_jobs = merged(result.old_jobs, found) if found else result.old_jobs
+            if found:
+                result.old_jobs = merged(result.old_jobs, found)
     return result
 
 
@@ -267,7 +277,10 @@ def count_collections(kv: Client, keys: Sequence[str]) -> Summaries:
             if isinstance(reply, WrongType | Unsupported):  # the key holds something else
                 continue
             summary = QueueSummary(*result_of(raise_errors([reply])[0], key, shard_map))
-            if summary.jobs and (queue := _queue_under(key)):
+            if not summary.jobs:
+                continue
+            queue = _queue_under(key)
+            if queue:
                 summaries[queue] = summary
     return summaries
 

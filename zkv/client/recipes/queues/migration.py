@@ -166,14 +166,18 @@ class Migration:
         """Move all jobs that can be moved, if there may be any. Return how many remain in each state."""
         if self.is_settled:
             yield from self.start_if_due()
-        return Counter() if self.is_settled else (yield from self._run(is_quick=False))
+        if self.is_settled:  # checked again, because the scan above may have found old jobs
+            return Counter()
+        return (yield from self._run(is_quick=False))
 
     def _run(self, *, is_quick: bool) -> Generator[Step, Any, Counter[str]]:
         progress = self.progress
         started_s = now_s()
         jobs, is_complete = yield from self._old.scan(is_quick=is_quick)
         scan_s = now_s() - started_s
-        clock_ms = (yield from self._read_clock()) if jobs or progress.clock_read_s is None else None
+        clock_ms = None
+        if jobs or progress.clock_read_s is None:
+            clock_ms = yield from self._read_clock()
         if jobs:
             progress.active_until_s = now_s() + ACTIVE_S
         now_ms = wall_us() // 1000 if clock_ms is None else clock_ms
@@ -190,7 +194,8 @@ class Migration:
         progress.has_scanned = True
         progress.is_complete = is_complete
         progress.has_ready = self._is_refused and counts["ready"] > 0
-        progress.has_completed |= is_complete
+        if is_complete:
+            progress.has_completed = True
         pause_s = ACTIVE_PAUSE_S if self.is_active and is_complete else QUIET_PAUSE_S
         progress.due_s = now_s() + pause_s * max(1, PAUSE_FACTOR * scan_s)
         return counts

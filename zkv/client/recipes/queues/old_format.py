@@ -58,7 +58,12 @@ class OldJob(NamedTuple):
     @property
     def next_or_last_due_ms(self) -> int | None:
         """The due time, which for a new job without a delay is when it was put. None if a worker has cleared it."""
-        return self.due_ms or (None if self.tries or len(self.id) < 16 else int(self.id[2:16], 16) // 1000)
+        if self.due_ms:
+            return self.due_ms
+        if self.tries or len(self.id) < 16:
+            return None
+        put_us = int(self.id[2:16], 16)
+        return put_us // 1000
 
     def packed(self) -> bytes:
         return _HEADER.pack(*self[2:6]) + wire.pack(self.value)
@@ -118,7 +123,8 @@ def read_clock(client: ClientIdentity, namespace: str | None = None) -> Procedur
     key = prefix_of(namespace) + CLOCK_KEY if namespace else CLOCK_KEY
     plan = raw_plan(client, bytes((operations.GET, operations.TTL)), [key] * 2, stored=namespace is not None)
     ends, left = raise_errors((yield plan))
-    return ends.value - left.value if type(ends.value) is int and (left.value or 0) > 0 else None
+    is_running = type(ends.value) is int and (left.value or 0) > 0
+    return ends.value - left.value if is_running else None
 
 
 def read_snapshots(client: ClientIdentity, keys: Iterable[str]) -> Procedure[dict[tuple[str, str], OldSnapshot]]:
@@ -180,15 +186,19 @@ class OldJobs:
     def reread(self, jobs: Sequence[OldJob]) -> Generator[Step, Any, list[OldJob]]:
         """Return the current state of those jobs that still exist."""
         keys = [job.key for job in jobs]
-        replies = raise_errors((yield raw_plan(self.client, operations.GET, keys))) if keys else []
-        return [
-            job for key, reply in zip(keys, replies, strict=True) if (job := parse_job(key, reply.version, reply.value))
-        ]
+        if not keys:
+            return []
+        replies = raise_errors((yield raw_plan(self.client, operations.GET, keys)))
+        current = [parse_job(key, reply.version, reply.value) for key, reply in zip(keys, replies, strict=True)]
+        return [job for job in current if job]
 
     def values(self, jobs: Sequence[OldJob]) -> Generator[Step, Any, list[Any]]:
         """Return the encoded value of each job, or None if it was evicted or deleted."""
         keys = self.value_keys(jobs)
-        replies = iter(raise_errors((yield raw_plan(self.client, operations.GET, keys))) if keys else ())
+        fetched = []
+        if keys:
+            fetched = raise_errors((yield raw_plan(self.client, operations.GET, keys)))
+        replies = iter(fetched)
         return [next(replies).value if job.value is None else job.value for job in jobs]
 
     def value_keys(self, jobs: Sequence[OldJob]) -> list[str]:
@@ -200,17 +210,19 @@ class OldJobs:
         now_ms = yield from self.now_ms()
         stamp_us = wall_us() - len(rows)
         keys = [self.keys.old_key(row.priority, stamp_us + at, row.id[:12].decode()) for at, row in enumerate(rows)]
-        jobs = [
-            OldJob(key, 0, row.delay_ms and now_ms + row.delay_ms, 0, False, 0, row.value)
-            for key, row in zip(keys, rows, strict=True)
-        ]
+        jobs = []
+        for key, row in zip(keys, rows, strict=True):
+            due_ms = now_ms + row.delay_ms if row.delay_ms else 0
+            jobs.append(OldJob(key, 0, due_ms, 0, False, 0, row.value))
         raise_errors((yield raw_plan(self.client, operations.PUT, keys, values=[job.packed() for job in jobs])))
         return [job.id for job in jobs]
 
     def find(self, status: str) -> Generator[Step, Any, list[OldJob]]:
         """Return the jobs that have a status."""
         jobs, _ = yield from self.scan()
-        now_ms = (yield from self.now_ms()) if jobs else 0
+        if not jobs:
+            return []
+        now_ms = yield from self.now_ms()
         return [job for job in jobs if job.status_at(now_ms) == status]
 
     def take(self, most: int, hide_ms: int, max_tries: int | None) -> Generator[Step, Any, list[OldJob]]:
@@ -232,13 +244,20 @@ class OldJobs:
         """Change the jobs that have not been claimed again, or delete them if `change` is None. Return their ids."""
         changed: set[str] = set()
         known = {job.key: job for job in jobs}
-        while held := [
-            job
-            for job in (yield from self.reread([job for job in jobs if job.id not in changed]))
-            if job.version == known[job.key].version or job.holder == known[job.key].holder != 0
-        ]:
-            changed.update(job.id for job in (yield from self._swap(held, change)))
-        return changed
+
+        def is_held(job: OldJob) -> bool:
+            before = known[job.key]
+            if job.version == before.version:
+                return True
+            return before.holder != 0 and job.holder == before.holder
+
+        while True:
+            current = yield from self.reread([job for job in jobs if job.id not in changed])
+            held = [job for job in current if is_held(job)]
+            if not held:
+                return changed
+            swapped = yield from self._swap(held, change)
+            changed.update(job.id for job in swapped)
 
     def _swap(self, jobs: Sequence[OldJob], change: Change | None) -> Generator[Step, Any, list[OldJob]]:
         """Change or delete the jobs whose version is still the same, and return them in their new state."""
@@ -253,8 +272,10 @@ class OldJobs:
             plan = raw_plan(self.client, operations.PUT_IF_VERSION, keys, values=values, operands=versions)
         replies = zip(jobs, raise_errors((yield plan)), strict=True)
         swapped = [job._replace(version=reply.version) for job, reply in replies if reply.status == wire.OK]
-        if change is None and (orphans := self.value_keys(swapped)):
-            yield raw_plan(self.client, operations.DELETE, orphans)
+        if change is None:
+            orphans = self.value_keys(swapped)
+            if orphans:
+                yield raw_plan(self.client, operations.DELETE, orphans)
         return swapped
 
     def clear(self) -> Generator[Step, Any, int]:

@@ -149,7 +149,10 @@ class QueueOperations(WorkerOperations[V]):
         letters: list[Job] = []
         elsewhere = yield from self._legacy.counts()
         verb = "dead_with_causes" if (yield from has_causes(self._client)) else "dead"
-        while len(letters) < most and (page := (yield from self._call(verb, len(letters), min(most, BRIEF_ITEMS)))):
+        while len(letters) < most:
+            page = yield from self._call(verb, len(letters), min(most, BRIEF_ITEMS))
+            if not page:
+                break
             letters += self._jobs_of(page[: most - len(letters)], -math.inf)
         if elsewhere["dead"] and len(letters) < most:
             letters += self._jobs_of((yield from self._legacy.dead(most - len(letters))), -math.inf)
@@ -179,7 +182,8 @@ class QueueOperations(WorkerOperations[V]):
     @operation
     def _count_ready_without_scan(self) -> Generator[Step, Any, int]:
         """Return the number of ready jobs in one request. Only the jobs in the collection count."""
-        count: int = ((yield from self._call("counts")) or [0])[0]
+        counts = yield from self._call("counts")
+        count: int = counts[0] if counts else 0
         return count
 
     @operation
@@ -199,12 +203,17 @@ class QueueOperations(WorkerOperations[V]):
     def _put_steps(self, values: Iterable[Any], delay_s: Duration, priority: int) -> Generator[Step, Any, list[str]]:
         rows = new_rows(self._client._codec, values, delay_s, priority)
         ids: list[str] = []
-        for part in (rows,) if len(rows) == 1 else parts_of(rows, PUT_AT_ONCE):
+        parts = (rows,) if len(rows) == 1 else parts_of(rows, PUT_AT_ONCE)
+        for part in parts:
             try:
                 is_refused = (yield from self._call("put", part, otherwise=False)) is False
-                ids += (yield from self._legacy.put(part)) if is_refused else [row.id.decode() for row in part]
+                if is_refused:
+                    ids += yield from self._legacy.put(part)
+                else:
+                    ids += [row.id.decode() for row in part]
             except ZkvError as error:
-                error.outcome_unknown |= bool(ids)
+                if ids:  # earlier parts have been stored
+                    error.outcome_unknown = True
                 raise
         return ids
 
@@ -262,9 +271,10 @@ class QueueOperations(WorkerOperations[V]):
         current = [job for job in jobs if type(job._claim) is int]
         if current:
             claims = [(job._stored_id, job._claim) for job in current]
-            call = (
-                self._release_claims(claims, *arguments) if verb == "release" else self._call(verb, claims, *arguments)
-            )
+            if verb == "release":
+                call = self._release_claims(claims, *arguments)
+            else:
+                call = self._call(verb, claims, *arguments)
             changed += compress(current, (yield from call) or ())
         old = [job for job in jobs if type(job._claim) is not int]
         if old:

@@ -52,10 +52,12 @@ class StopCounts:
         key: str | bytes
         try:
             try:
-                key, number = self._key, (yield from self._increment_field(job_id))
+                key = self._key
+                number = yield from self._increment_field(job_id)
             except Unsupported:  # a cluster without collections gets a key for each job
                 key = f"{self._name}:{job_id}"
-                number = raise_errors((yield raw_plan(self._client, operations.INCR, [key], values=[1])))[0].value
+                replies = yield raw_plan(self._client, operations.INCR, [key], values=[1])
+                number = raise_errors(replies)[0].value
         except OutOfMemory:
             return False
         yield raw_plan(self._client, operations.TOUCH, [key], ttls=[KEEP_MS])

@@ -21,12 +21,11 @@ def is_stop(error: BaseException | None) -> bool:
         return False
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_stop, error.exceptions))
-    return (
-        isinstance(error, KeyboardInterrupt)
-        or _is_cancellation(error)
-        or (isinstance(error, SystemExit) and error.code in STOP_STATUSES)
-        or is_from_handler(error, STOP_SIGNALS)
-    )
+    if isinstance(error, KeyboardInterrupt) or _is_cancellation(error):
+        return True
+    if isinstance(error, SystemExit) and error.code in STOP_STATUSES:
+        return True
+    return is_from_handler(error, STOP_SIGNALS)
 
 
 def _is_cancellation(error: BaseException) -> bool:

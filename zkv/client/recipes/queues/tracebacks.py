@@ -38,7 +38,11 @@ def _by_usefulness(parts: Sequence[bytes]) -> list[int]:
 
     The innermost frame of each package ranks high, because an application may be installed like a library.
     """
-    packages = {index: _package_of(frame[1]) for index, part in enumerate(parts) if (frame := _FRAME.match(part))}
+    packages = {}
+    for index, part in enumerate(parts):
+        frame = _FRAME.match(part)
+        if frame:
+            packages[index] = _package_of(frame[1])
     innermost = {package: index for index, package in packages.items()}
     from_both_ends = sorted(range(len(parts)), key=lambda index: min(index, len(parts) - 1 - index))
     own_frames = [index for index in packages if packages[index] == _APPLICATION]

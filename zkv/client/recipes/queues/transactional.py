@@ -77,8 +77,9 @@ class TransactionQueueOperations(Generic[V]):
         >>> kv.transact(lambda tx: tx.queue("jobs").cancel(name))
         True
         """
+        name = checked_id(id)
         # The commit would evaluate `queue.cancel` again, and remove a taken job whose time has ended in between.
-        found = yield from self._evaluate("get", name := checked_id(id))
+        found = yield from self._evaluate("get", name)
         if found is None or STATES[found[0]] == "taken":
             return False
         yield from self._owner._call_collection(self._key, ("queue.cancel", name), is_blind=True)

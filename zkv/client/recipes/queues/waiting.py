@@ -31,7 +31,9 @@ def _wait_steps(
         end_s = until_s
         is_polling = False
         for queue in queues:
-            is_polling |= yield from queue._legacy.prepare_wait()
+            must_poll = yield from queue._legacy.prepare_wait()
+            if must_poll:
+                is_polling = True
             end_s = min(end_s, queue._legacy.wake_up_s)
         if is_polling:
             ready = yield from _find_ready(queues)
@@ -39,7 +41,9 @@ def _wait_steps(
                 yield Pause(max(0, min(RETRY_S, until_s - now_s())))
         else:
             ready = yield from _await_ready(queues, end_s, alarm)
-        if ready or now_s() >= until_s or (alarm is not None and alarm.is_set):
+        if ready or now_s() >= until_s:
+            return ready
+        if alarm is not None and alarm.is_set:
             return ready
 
 
@@ -51,8 +55,13 @@ def _await_ready(
     wake_ups = yield from wait_for(queues[0]._client, interests, max(0, until_s - now_s()), alarm)
     ready = []
     for queue, wake_up in zip(queues, wake_ups, strict=True):
-        if wake_up is not None and (wake_up.is_known or (yield from queue._count_steps())["ready"]):
-            ready.append(queue)
+        if wake_up is None:
+            continue
+        if not wake_up.is_known:
+            counts = yield from queue._count_steps()
+            if not counts["ready"]:
+                continue
+        ready.append(queue)
     if not ready and any(wake_ups) and now_s() >= until_s:
         # A wake-up ends the wait before the other queues' nodes have answered, and there is no time for another wait.
         return (yield from _find_ready(queues))

@@ -51,7 +51,7 @@ class WorkerOperations(ABC, Generic[V]):
             raise UsageError(f"tries must be a positive integer, or None for no limit, not {tries!r}")
         self._client = client
         self._source = source
-        self._tries = tries and min(tries, MAX_COUNT)
+        self._tries = None if tries is None else min(tries, MAX_COUNT)
         self._hide_ms = checked_ms("hide_s", hide_s, 0.01)
         self._backoff_ms = checked_ms("backoff_s", backoff_s)
         self._stops = StopCounts(client, stops_key)
@@ -81,7 +81,8 @@ class WorkerOperations(ABC, Generic[V]):
         >>> jobs.extend(jobs.take(), hide_s=600)
         1
         """
-        return self._extend_steps(jobs, self._hide_ms if hide_s is None else checked_ms("hide_s", hide_s))
+        hide_ms = self._hide_ms if hide_s is None else checked_ms("hide_s", hide_s)
+        return self._extend_steps(jobs, hide_ms)
 
     @operation
     def release(
@@ -207,7 +208,9 @@ class WorkerOperations(ABC, Generic[V]):
         self, job: Job, error: BaseException | None = None, *, is_stopped: bool
     ) -> Generator[Step, Any, None]:
         """Release a job whose block has raised an exception. Unless that was a free stop, the attempt has failed."""
-        is_unused = is_stopped and job._is_held and (yield from self._stops.add(job.id))
+        is_unused = False
+        if is_stopped and job._is_held:
+            is_unused = yield from self._stops.add(job.id)
         delay_ms = 0 if is_unused else self._backoff_after(job.tries)
         yield from self._release_steps([job], delay_ms, is_unused=is_unused, error=error)
 
