@@ -80,7 +80,8 @@ class Account:
     def describe_share(self, pool: str) -> str:
         """Return a clause which says that this account's user may have no more of a pool."""
         name = self.secret.user if self.secret else None
-        return f"{f'the user {name}' if name else 'this secret'} has used up its share of the gateway's {pool}"
+        who = f"the user {name}" if name else "this secret"
+        return f"{who} has used up its share of the gateway's {pool}"
 
     def database(self, number: int = 0) -> Database:
         """Return a database. Number 0 also holds the gateway's own data, under tuple keys, which Redis cannot name."""
@@ -106,7 +107,8 @@ class Account:
         number = min(latest_first, key=self._unreadable.__contains__)
         client = self.database(number).client
         try:
-            await client.exists("", timeout_s=limits.OUTAGE_LOGIN_S if is_silent(client) else limits.DEADLINE_S)
+            timeout_s = limits.OUTAGE_LOGIN_S if is_silent(client) else limits.DEADLINE_S
+            await client.exists("", timeout_s=timeout_s)
         except AccessDenied as error:
             if is_rejected_secret(error):
                 return True
@@ -198,7 +200,8 @@ class Accounts:
             self._logins[secret] = asyncio.create_task(self._log_in(secret))
             # All its clients may leave while they are held, and asyncio would log an error that nobody has retrieved.
             self._logins[secret].add_done_callback(lambda login: login.cancelled() or login.exception())
-        await asyncio.wait([login := self._logins[secret]])
+        login = self._logins[secret]
+        await asyncio.wait([login])
         return login.result()
 
     async def _log_in(self, secret: SecretText) -> Account:
@@ -236,7 +239,8 @@ class Accounts:
 
     async def withdraw_rejected(self, used: Container[Account | None]) -> None:
         """Withdraw those of the used accounts whose user has been removed, or whose secret has been rotated."""
-        await asyncio.gather(*(self._recheck(*user) for user in self._users.items() if user[1] in used))
+        checks = [self._recheck(secret, account) for secret, account in self._users.items() if account in used]
+        await asyncio.gather(*checks)
 
     async def _recheck(self, secret: SecretText, account: Account) -> None:
         """Withdraw an account that a node rejects, unless the manager accepts it: the node may not know a new user."""

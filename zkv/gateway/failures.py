@@ -87,8 +87,10 @@ def reply_to(error: ZkvError) -> CommandError:
 
 def reply_to_exec(error: ZkvError, commands: int) -> CommandError:
     """Return the reply for an EXEC of so many commands that has failed as a whole."""
-    if isinstance(error, TooLarge) and not (error.outcome_unknown or type(error) is CommandTooLarge or commands == 1):
-        return CommandError(f"ERR {error} ({_BULK_LOAD})")
+    if isinstance(error, TooLarge) and not error.outcome_unknown:
+        is_one_command = type(error) is CommandTooLarge or commands == 1
+        if not is_one_command:
+            return CommandError(f"ERR {error} ({_BULK_LOAD})")
     if isinstance(error, TimedOut) and not error.outcome_unknown and commands >= LONG_EXEC_COMMANDS:
         return _caused_by(
             error, f"{reply_to(error)} ({commands:,} commands may be too many for one EXEC; {_BULK_LOAD})"

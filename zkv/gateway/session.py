@@ -172,12 +172,18 @@ class Session:
                 await self.host.intake.wait()
                 self.peer.begin_turn()
             self._answered_s = now_s()
-            while (gets := self.peer.peek_gets()) and self._needs_no_plans(gets):
+            while gets := self.peer.peek_gets():
+                if not self._needs_no_plans(gets):
+                    break
                 await self._serve_gets(gets)
             plan = self._next_plan()
             while plan is not _NOTHING:
                 holder.is_held = self._is_next_held
-                run, following = self._gather_run(plan) if type(plan) is KeyCommand else ([], _NOTHING)
+                if type(plan) is KeyCommand:
+                    run, following = self._gather_run(plan)
+                else:
+                    run = []
+                    following = _NOTHING
                 if holder.is_held:
                     holder.writes.begin(following)
                     await self._serve_held(run or [plan], run)
@@ -191,14 +197,17 @@ class Session:
                 raise
             self.peer.close()
         finally:
-            holder.task, holder.writes.copies = None, []
+            holder.task = None
+            holder.writes.copies = []
 
     async def execute(self, plan: Plan) -> Reply:
         """Execute one plan outside a transaction, and return its reply."""
-        if type(plan) is KeyCommand or type(plan) is KeyCommands or (type(plan) is TransactionCommand and plan.alone):
+        if type(plan) is KeyCommand or type(plan) is KeyCommands:
+            return await self.database.execute(plan)
+        if type(plan) is TransactionCommand and plan.alone:  # outside an EXEC, that replaces its transaction
             return await self.database.execute(plan)
         if type(plan) is not Action and type(plan) is not TransactionCommand:
-            return plan
+            return plan  # it is the reply itself
         try:
             if type(plan) is Action:
                 return await plan.run()
@@ -260,17 +269,22 @@ class Session:
             self._check_allowed(command)
             self.commands += 1
             is_held = self.holder.must_hold(command, request, self.account is not None)
-            is_held |= self.queued is not None and self.queued.is_held
+            if self.queued is not None and self.queued.is_held:
+                is_held = True
             if self.queued is not None and "unqueued" not in command.flags:
-                self.queued.is_held |= is_held
+                self.queued.is_held = is_held
                 return self._enqueue(self.queued, command, request)
         except CommandError as error:
             if self.queued is not None:
                 self.queued.refusal = self.queued.refusal or error
             return error
         self._is_next_held = is_held
-        requests = self._written_by(command, request) if is_held else None
-        write = Write(self.peer.address, self.database_number, requests) if requests else None
+        write = None
+        if is_held:
+            requests = self._written_by(command, request)
+            if requests:
+                write = Write(self.peer.address, self.database_number, requests)
+        # A worker exits on UNKNOWN, so its copy is executed (see `resends`).
         if write and not self.holder.is_worker and self.holder.writes.is_copy(write, is_worker=False):
             self.holder.writes.copies.append(write)
             if self.queued is not None:
@@ -288,12 +302,10 @@ class Session:
         return plan
 
     def _check_allowed(self, command: table.Command) -> None:
-        if (
-            self.account is None
-            and "no_auth" not in command.flags
-            and not (self.has_unchecked_login and command.name in ("ping", "select"))
-        ):
-            raise CommandError(NO_AUTH)
+        if self.account is None and "no_auth" not in command.flags:
+            is_excused = self.has_unchecked_login and command.name in ("ping", "select")
+            if not is_excused:
+                raise CommandError(NO_AUTH)
         if self.subscriptions and self.protocol == 2 and "subscribed" not in command.flags:
             raise CommandError(
                 f"ERR Can't execute '{command.name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are "
@@ -310,21 +322,24 @@ class Session:
                 "ERR the transaction is too large (for a bulk load with redis-py, use pipeline(transaction=False))"
             )
         queued.requests.append((command, request))
-        queued.has_steps |= "all_keys" in command.flags
+        if "all_keys" in command.flags:
+            queued.has_steps = True
         return _QUEUED
 
     def _gather_run(self, first: KeyCommand) -> tuple[list[KeyCommand], Plan]:
         """Return the calls that can be executed together with `first`, and the plan after them or `_NOTHING`."""
         run = [first]
         by_key = self.host.orders_by_key
-        closed: set[Name] = set()
+        closed: set[Name] = set()  # the keys of calls that may be run again, which no later call may overtake
         while len(run) < limits.RUN_COMMANDS:
             if by_key and not is_final(run[-1]):
                 closed.add(run[-1].key)
             plan = self._next_plan()
             if type(plan) is not KeyCommand or self._is_next_held != self.holder.is_held:
                 return run, plan
-            if plan.key in closed if by_key else plan.writes != first.writes:
+            if by_key and plan.key in closed:
+                return run, plan
+            if not by_key and plan.writes != first.writes:
                 return run, plan
             run.append(plan)
         return run, _NOTHING
@@ -334,30 +349,43 @@ class Session:
         self.holder.begin()
         if self.host.orders_by_key:
             return await self.database.execute_by_key(run)
-        return await self.database.execute_in_order(run) if len(run) >= limits.SHORTEST_BATCH else []
+        if len(run) < limits.SHORTEST_BATCH:
+            return []
+        return await self.database.execute_in_order(run)
 
     def _written_by(self, command: table.Command, request: Request) -> list[Request]:
         """Return the requests of a command that must not take effect twice. A blocking pop puts its item back."""
         if self.queued is None:
-            return [request] if "write" in command.flags and "blocking" not in command.flags else []
-        queued = self.queued.requests if command.name == "exec" else ()
-        return [request for command, request in queued if "write" in command.flags and not is_safe_to_repeat(request)]
+            if "write" in command.flags and "blocking" not in command.flags:
+                return [request]
+            return []
+        if command.name != "exec":
+            return []
+        return [
+            queued_request
+            for queued_command, queued_request in self.queued.requests
+            if "write" in queued_command.flags and not is_safe_to_repeat(queued_request)
+        ]
 
     async def _serve_once(self, plans: Sequence[Plan], run: list[KeyCommand]) -> None:
         """Execute plans, and send their replies. `run` has the same plans if they are key commands. Raises Dropped."""
-        if len(run) > 1 and (replies := await self._execute_together(run)):
-            self._answer(*replies)
-            self._note_errors(replies)
-            plans = run[len(replies) :]
+        if len(run) > 1:
+            replies = await self._execute_together(run)
+            if replies:
+                self._answer(*replies)
+                self._note_errors(replies)
+                plans = run[len(replies) :]
         for plan in plans:
             self.holder.begin(plan, is_exec=self.queued is not None and not self.queued.has_steps)
-            self._answer(reply := await self.execute(plan))
+            reply = await self.execute(plan)
+            self._answer(reply)
             if type(reply) is CommandError:
                 self._note_errors([reply])
 
     def _note_errors(self, replies: list[Reply]) -> None:
         self.host.outages.note(replies)
-        if (self.peer.ended.done() or self.host.holds.is_stopping) and any(map(outage_of, replies)):
+        is_ending = self.peer.ended.done() or self.host.holds.is_stopping
+        if is_ending and any(map(outage_of, replies)):
             raise Dropped  # the rest of the pipeline would take effect whenever the outage ends
 
     async def _serve_held(self, plans: Sequence[Plan], run: list[KeyCommand]) -> None:
@@ -374,12 +402,16 @@ class Session:
                 await self.database.wait_for_writes(table.find(request).plan(self, request) for request in requests)
             replies = await self._execute_together(run) if len(run) > 1 else []
             for at, plan in enumerate(plans):
-                if at >= len(replies) or (outage_of(replies[at]) and can_repeat(run, replies, at)):
+                if at >= len(replies):  # it was not executed with the others
                     self._answer(await self._execute_held(plan))
-                elif (outage := outage_of(replies[at])) and outage.outcome_unknown:
-                    self._answer(holder.fail(replies[at]))
-                else:
-                    self._answer(replies[at])
+                    continue
+                reply = replies[at]
+                outage = outage_of(reply)
+                if outage and can_repeat(run, replies, at):
+                    reply = await self._execute_held(plan)
+                elif outage and outage.outcome_unknown:
+                    reply = holder.fail(reply)
+                self._answer(reply)
         finally:
             holder.writes.running = []
             HELD_TIMEOUT_S.reset(token)
@@ -400,9 +432,14 @@ class Session:
 
     async def _would_lose_job(self, queued: Queued) -> bool:
         """Return whether nil would make a producer drop its job. A WATCH can fail without a write after a restart."""
-        if not queued.requests or (request := proof_of_duplicate(queued.requests[0][1])) is None:
+        if not queued.requests:
             return False
-        return await self.execute(table.find(request).plan(self, request)) not in (1, 2)
+        _, first = queued.requests[0]
+        request = proof_of_duplicate(first)
+        if request is None:
+            return False
+        existing_keys = await self.execute(table.find(request).plan(self, request))
+        return existing_keys not in (1, 2)  # of the job and of its result; the reply may also be an error
 
 
 def is_small(request: Request, size: int) -> bool:

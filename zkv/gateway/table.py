@@ -38,8 +38,9 @@ class Command(NamedTuple):
 
     def plan(self, session: object, request: Sequence[bytes]) -> Plan:
         """Return the plan for a request that `find` has accepted, or the error in its arguments."""
+        name_words = 2 if "|" in self.name else 1
         try:
-            return self.function(session, *request[2 if "|" in self.name else 1 :])
+            return self.function(session, *request[name_words:])
         except CommandError as error:
             return error
 
@@ -79,11 +80,15 @@ def find(request: Sequence[bytes]) -> Command:
         if found is None:
             names = f"'{quoted(request[1])}' of '{name.decode()}'"
             raise CommandError(f"ERR unknown subcommand {names}: the zkv gateway does not offer it")
-    elif (found := COMMANDS.get(name)) is None or b"|" in name:
-        if name in CONTAINERS:
-            raise wrong_arity(name.decode())
-        raise CommandError(f"ERR unknown command '{quoted(request[0])}': the zkv gateway does not offer it")
-    if len(request) < found.least or (found.most is not None and len(request) > found.most):
+    else:
+        found = COMMANDS.get(name)
+        if found is None or b"|" in name:  # a client must name a subcommand in two words
+            if name in CONTAINERS:
+                raise wrong_arity(name.decode())
+            raise CommandError(f"ERR unknown command '{quoted(request[0])}': the zkv gateway does not offer it")
+    if len(request) < found.least:
+        raise wrong_arity(found.name)
+    if found.most is not None and len(request) > found.most:
         raise wrong_arity(found.name)
     if len(request) > limits.COMMAND_ARGUMENTS:
         raise CommandError(f"ERR a command may have at most {limits.COMMAND_ARGUMENTS:,} arguments")

@@ -97,11 +97,14 @@ class Cursors:
     def _forget(self, name: Hashable) -> None:
         known = self._positions.pop(name, None)
         if known is not None:
-            self._bytes -= _size_of(known[0])
+            position, _ = known
+            self._bytes -= _size_of(position)
 
 
 def _size_of(position: Position) -> int:
-    return _OVERHEAD_BYTES + (len(position.after) if isinstance(position.after, str | bytes) else 0)
+    if isinstance(position.after, str | bytes):
+        return _OVERHEAD_BYTES + len(position.after)
+    return _OVERHEAD_BYTES
 
 
 async def _search_page(read: PageReader, after: Any, cursor: int) -> Position | None:

@@ -47,7 +47,10 @@ _UNUSED_VERSION: Final = 2**63 - 1
 
 
 def _is_rejection(error: ZkvError) -> bool:
-    return isinstance(error, _REJECTIONS) and not (error.outcome_unknown or type(error) is WatchedKeyChanged)
+    """Return whether a call has failed without effect, in such a way that it can be run again as a transaction."""
+    if not isinstance(error, _REJECTIONS) or error.outcome_unknown:
+        return False
+    return type(error) is not WatchedKeyChanged
 
 
 @asynccontextmanager
@@ -79,7 +82,11 @@ async def _until(
 
 
 def _calls_of(plan: Plan) -> Sequence[KeyCommand]:
-    return (plan,) if type(plan) is KeyCommand else plan.calls if type(plan) is KeyCommands else ()
+    if type(plan) is KeyCommand:
+        return (plan,)
+    if type(plan) is KeyCommands:
+        return plan.calls
+    return ()
 
 
 def valid_keys(keys: Iterable[Name]) -> Iterator[StoredKey]:
@@ -93,7 +100,9 @@ def keys_of(plan: Plan) -> Sequence[Name]:
     """Return the keys that a plan declares."""
     if type(plan) is KeyCommand:
         return [plan.key]
-    return plan.keys if type(plan) is TransactionCommand else [call.key for call in _calls_of(plan)]
+    if type(plan) is TransactionCommand:
+        return plan.keys
+    return [call.key for call in _calls_of(plan)]
 
 
 def _converted(call: KeyCommand, result: Any) -> Reply:
@@ -174,11 +183,13 @@ def _rounds(plans: Sequence[Plan], places: Iterable[int]) -> list[list[int]]:
     earliest = 0
     for at in places:
         plan = plans[at]
-        keys = keys_of(plans[at])
+        keys = keys_of(plan)
         number = max([earliest, *(next_round.get(key, 0) for key in keys)])
-        if type(plan) in (KeyCommands, TransactionCommand) and (not keys or getattr(plan, "uses_other_keys", False)):
-            number = len(rounds)
-            earliest = len(rounds) + 1
+        if type(plan) in (KeyCommands, TransactionCommand):
+            may_use_any_key = not keys or getattr(plan, "uses_other_keys", False)
+            if may_use_any_key:  # it gets a round of its own
+                number = len(rounds)
+                earliest = len(rounds) + 1
         if number == len(rounds):
             rounds.append([])
         rounds[number].append(at)
@@ -211,7 +222,8 @@ class Database:
 
     async def wait_for_writes(self, plans: Iterable[Plan]) -> None:
         """Wait until the earlier writes to the first keys of these plans are committed, or until that fails."""
-        keys = {key: None for plan in plans for key in keys_of(plan.inside if type(plan) is Action else plan)}
+        data_plans = (plan.inside if type(plan) is Action else plan for plan in plans)
+        keys = {key: None for plan in data_plans for key in keys_of(plan)}
         for key in islice(keys, limits.PROBED_KEYS):
             with suppress(ZkvError):  # a failed condition reveals the key's state, so its reply waits (SAFETY 27)
                 await self.client.delete(key, if_version=_UNUSED_VERSION)
@@ -221,13 +233,17 @@ class Database:
         until_s = now_s() + limits.DEADLINE_S
         try:
             if type(plan) is not KeyCommand:
-                return await plan.alone(self) if plan.alone else (await self.execute_atomically([plan]))[0]
+                if plan.alone:
+                    return await plan.alone(self)
+                replies = await self.execute_atomically([plan])
+                return replies[0]
             fits_one_request = False
             try:
                 if plan.is_direct:
                     result = await plan.send(self.client)
                 else:
-                    plan.send(pipeline := self.client.pipeline())
+                    pipeline = self.client.pipeline()
+                    plan.send(pipeline)
                     fits_one_request = True
                     (result,) = await pipeline.execute()
                 return _converted(plan, result)
@@ -241,8 +257,11 @@ class Database:
                 return await plan.alone(self)
             try:
                 return await self.transact([plan.key], lambda tx: execute_inside(plan, tx), until_s)
-            except TooLarge as error:  # if it fitted into one request, the limit that it met there is the cause
-                return reply_to(too_large if too_large and not error.outcome_unknown else error)
+            except TooLarge as error:
+                # If it fitted into one request, the limit that it met there is the cause.
+                if too_large and not error.outcome_unknown:
+                    return reply_to(too_large)
+                return reply_to(error)
         except CommandError as error:
             return error
         except ZkvError as error:
@@ -261,8 +280,10 @@ class Database:
             raise TooLarge(f"a transaction may use at most {TRANSACTION_KEYS:,} keys, but this one has {len(keys):,}")
         calls = [call for plan in plans for call in _calls_of(plan)]
         is_batch = TransactionCommand not in map(type, plans)
-        is_batch &= bool(calls) or not watched  # an empty batch is not sent
-        if is_batch and len(calls) == 1 and calls[0].is_direct and not watched:
+        if not calls and watched:  # an empty batch is not sent, so it would not check the watched keys
+            is_batch = False
+        is_single_call = is_batch and len(calls) == 1
+        if is_single_call and calls[0].is_direct and not watched:
             replies = await self._try_single(calls[0])
             if replies is not None:
                 return _all_combined(plans, replies)
@@ -308,8 +329,9 @@ class Database:
         pipeline = self.client.pipeline(return_exceptions=True)
         are_gets = all(call.is_get for call in calls)
         try:
-            for call in () if are_gets else calls:
-                call.send(pipeline)
+            if not are_gets:
+                for call in calls:
+                    call.send(pipeline)
         except ZkvError:  # one is too large for a pipeline
             return [await self.execute(call) for call in calls]
         try:
@@ -332,7 +354,10 @@ class Database:
         """Return the value of each key, as `mget` does. A key that is named many times is fetched and decoded once."""
         distinct = list(dict.fromkeys(keys))
         values = await self.client.mget(distinct, **options)
-        return values if len(distinct) == len(keys) else list(map(dict(zip(distinct, values, strict=True)).get, keys))
+        if len(distinct) == len(keys):
+            return values
+        by_key = dict(zip(distinct, values, strict=True))
+        return list(map(by_key.get, keys))
 
     async def transact(self, keys: Collection[Name], body: Body, until_s: float | None = None) -> Reply:
         """Run a transaction when it is its turn on all of `keys`, and return its result."""
@@ -387,7 +412,8 @@ class Database:
             if _is_rejection(error):
                 return None
             raise
-        return await _replies(calls, results, pipeline if is_pipeline else None)  # an EXEC stays applied as a whole
+        undoable = pipeline if is_pipeline else None  # an EXEC stays applied as a whole
+        return await _replies(calls, results, undoable)
 
     async def _send_batch(self, pipeline: AsyncPipeline, calls: Sequence[KeyCommand]) -> list[Any]:
         await collect(call.send(pipeline) for call in calls)
@@ -409,7 +435,9 @@ def replies_to_failed_run(error: ZkvError, calls: int, started_s: float) -> list
     if _is_rejection(error):
         return []
     # The client must get a reply before it sends the pipeline again, so the first call has had its time.
-    return [reply_to(error)] if now_s() - started_s > limits.DEADLINE_S / 2 else []
+    if now_s() - started_s > limits.DEADLINE_S / 2:
+        return [reply_to(error)]
+    return []
 
 
 def is_final(call: KeyCommand) -> bool:
@@ -419,7 +447,11 @@ def is_final(call: KeyCommand) -> bool:
 
 def _timeout_s(until_s: float) -> float:
     """Return the timeout of a transaction whose command has time until then, unless it is held."""
-    return HELD_TIMEOUT_S.get() or max(round(until_s - now_s(), _TIMEOUT_DIGITS), _SHORTEST_S)
+    held_s = HELD_TIMEOUT_S.get()
+    if held_s:
+        return held_s
+    left_s = round(until_s - now_s(), _TIMEOUT_DIGITS)
+    return max(left_s, _SHORTEST_S)
 
 
 def _all_combined(plans: Sequence[Plan], replies: list[Reply]) -> list[Reply]:

@@ -35,7 +35,10 @@ class Dollar:
 
     def note_entry(self, entry_id: int) -> None:
         """Take note of the entry of an XADD that has arrived after this object was registered."""
-        self.at_most = min(self.at_most, entry_id - 1) if self.next_command is None else _UNBOUNDED
+        if self.next_command is None:
+            self.at_most = min(self.at_most, entry_id - 1)
+        else:  # the client may know that this entry is older than its next XREAD
+            self.at_most = _UNBOUNDED
 
 
 class Dollars:
@@ -56,12 +59,14 @@ class Dollars:
             self.end(place, connection, paused)
             if paused.next_command == command and paused.at_most != _UNBOUNDED:
                 return Dollar(paused.at_most)  # every new entry is above that, so no XADD needs to report
-        self._by_place.setdefault(place, {})[connection] = dollar = Dollar()
+        dollar = Dollar()
+        self._by_place.setdefault(place, {})[connection] = dollar
         return dollar
 
     def pause(self, place: Place, connection: int, command: int, after: int) -> None:
         """Remember for a short time that an XREAD has timed out, and had found no entry after an id."""
-        self._by_place.setdefault(place, {})[connection] = dollar = Dollar(after, command + 1)
+        dollar = Dollar(after, command + 1)
+        self._by_place.setdefault(place, {})[connection] = dollar
         asyncio.get_running_loop().call_later(limits.POLL_GAP_S, self.end, place, connection, dollar)
 
     def end(self, place: Place, connection: int, dollar: Dollar) -> None:

@@ -37,7 +37,8 @@ def expiry_of(text: bytes, unit: Unit, command: str, *, least_ms: int = 1) -> Ex
     """Return the expiry at a time, which may have passed. Raises CommandError."""
     given_ms = integer(text) * unit.ms
     invalid = f"ERR invalid expire time in '{command}' command"
-    if not least_ms <= given_ms <= INT_MAX - (0 if unit.is_absolute else PXAT.start_ms()):
+    most_ms = INT_MAX if unit.is_absolute else INT_MAX - PXAT.start_ms()
+    if not least_ms <= given_ms <= most_ms:
         raise CommandError(invalid)
     ttl_s = (given_ms - unit.start_ms()) / 1000
     if ttl_s > limits.TTL_S:

@@ -40,7 +40,8 @@ async def collect(items: Iterator[T]) -> list[T]:
     """Return a list of the items, and let other tasks run after each full portion has been computed."""
     collected: list[T] = []
     while True:
-        collected += (portion := list(islice(items, PORTION_ITEMS)))
+        portion = list(islice(items, PORTION_ITEMS))
+        collected += portion
         if len(portion) < PORTION_ITEMS:
             return collected
         await asyncio.sleep(0)
@@ -54,7 +55,8 @@ def allow_extra_time(has_left: Callable[[], bool]) -> None:
     """
 
     def extra_ms(work: int, size: int) -> float:
-        if (work <= limits.USUAL_WORK and size <= limits.USUAL_BYTES) or has_left():
+        is_usual = work <= limits.USUAL_WORK and size <= limits.USUAL_BYTES
+        if is_usual or has_left():
             return 0.0
         work = max(work - limits.USUAL_WORK, 0)
         size = max(size - limits.USUAL_BYTES, 0)

@@ -69,7 +69,8 @@ class WatchRetries:
 
     def record_failure(self, key: StoredKey) -> None:
         """Record that an EXEC has failed because this watched key has changed."""
-        contention = self._contended[key] = self._contended.pop(key, _Contention())
+        contention = self._contended.pop(key, _Contention())
+        self._contended[key] = contention  # it moves to the end
         contention.failures += 1
         contention.until_ms = now_ms() + CONTENDED_MS
         if len(self._contended) > MAX_KEYS:

@@ -88,8 +88,10 @@ class Connections(Generic[C]):
         """Count a connection for the account that it will use. Raises CommandError, and changes nothing then."""
         if connection not in self._held:
             return
-        if account is not None and account.user and account.user != self._users.get(connection):
-            self._check_share(connection, account)
+        if account is not None and account.user:
+            is_counted = account.user == self._users.get(connection)
+            if not is_counted:
+                self._check_share(connection, account)
         self._shares.add(self._users.pop(connection, None), -1)
         if account is None:
             self._anonymous[connection] = None
@@ -120,7 +122,8 @@ class Connections(Generic[C]):
         """Note that the memory of a connection may have grown. This may abort any connection."""
         before = self._held.get(connection)
         if before is not None:
-            self._held[connection] = held = connection.held_bytes()
+            held = connection.held_bytes()
+            self._held[connection] = held
             self._total += held - before
             if self._total > limits.CONNECTIONS_BYTES:
                 self._make_room()
@@ -133,8 +136,9 @@ class Connections(Generic[C]):
         self._held = {connection: connection.held_bytes() for connection in self._held}
         self._total = sum(self._held.values())
         by_user: Counter[Hashable] = Counter()
-        for connection, user in self._users.items() if self._has_several_users() else ():
-            by_user[user] += self._held[connection]
+        if self._has_several_users():
+            for connection, user in self._users.items():
+                by_user[user] += self._held[connection]
         greedy = {user for user, held in by_user.items() if held > share_of(limits.CONNECTIONS_BYTES)}
         ranked = sorted(self._held.items(), key=lambda item: (self._users.get(item[0]) not in greedy, -item[1]))
         for connection, held in ranked:

@@ -50,7 +50,9 @@ class Certificate:
         """Load the files if they have changed, but not since the previous call, since a renewal takes several steps."""
         before = self._seen
         self._seen = self._stamps()
-        if self._seen != before or self._seen == self._loaded:
+        if self._seen != before:  # a renewal may be under way
+            return
+        if self._seen == self._loaded:
             return
         try:
             if any(map(_is_pipe, self._paths)):

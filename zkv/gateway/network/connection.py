@@ -78,8 +78,10 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._is_closing:
             return
-        if self._tls is not None and not (data := self._decrypt(self._tls, data)):
-            return
+        if self._tls is not None:
+            data = self._decrypt(self._tls, data)
+            if not data:
+                return
         self._parser.feed(data)
         # Another connection's task may run before this one's, so a change must be pending at once.
         if self.lookahead.is_active or (BEGINS_WITH_CHANGE(data) and self._can_subscribe_now()):
@@ -200,7 +202,8 @@ class Connection(asyncio.Protocol):
         if is_busy or self._has_logged_in():
             self.close()
         else:
-            session.account, session.login_from_s = None, now_s()
+            session.account = None
+            session.login_from_s = now_s()
 
     def close_if_late(self) -> None:
         """Close the connection if it has not completed its handshake or its login in time."""
@@ -226,10 +229,13 @@ class Connection(asyncio.Protocol):
         """Return the memory that aborting the connection would free."""
         if self._is_aborted:
             return 0
-        queued = self.session.queued.size if self.session.queued and self.session.queued.requests else 0
-        tls = 0 if self._tls is None else self._tls.held_bytes
-        waiting = self._parser.held_bytes + self.lookahead.held_bytes
-        return waiting + self._executing_bytes + queued + self._unread_bytes() + tls
+        held = self._parser.held_bytes + self.lookahead.held_bytes + self._executing_bytes + self._unread_bytes()
+        queued = self.session.queued
+        if queued is not None and queued.requests:  # a transaction that is too large keeps only its size
+            held += queued.size
+        if self._tls is not None:
+            held += self._tls.held_bytes
+        return held
 
     def _can_subscribe_now(self) -> bool:
         """Return whether the session is idle, is logged in, and is not in a transaction."""
@@ -237,8 +243,12 @@ class Connection(asyncio.Protocol):
 
     def _must_read_ahead(self) -> bool:
         """Return whether a held command is stalled. The end of its connection comes behind the backlog."""
-        is_stalled = now_s() > self._turn_ends_s + limits.STALL_S and self.session.holder.is_held
-        return is_stalled and self.session.account is not None and self._parser.unparsed_bytes <= limits.REQUEST_BYTES
+        is_stalled = now_s() > self._turn_ends_s + limits.STALL_S
+        if not is_stalled or not self.session.holder.is_held:
+            return False
+        if self.session.account is None:
+            return False
+        return self._parser.unparsed_bytes <= limits.REQUEST_BYTES
 
     def _check_pause(self) -> None:
         if self._must_read_ahead():
@@ -297,7 +307,8 @@ class Connection(asyncio.Protocol):
             plain = tls.receive(data)
         except TlsError as error:
             self._write_encrypted(tls)  # an alert, which tells the client the reason
-            self._refuse(f"TLS {'failed' if tls.is_established else 'handshake failed'}: {error}")
+            stage = "TLS" if tls.is_established else "TLS handshake"
+            self._refuse(f"{stage} failed: {error}")
             return b""
         self._write_encrypted(tls)
         if tls.has_ended:
@@ -327,7 +338,9 @@ class Connection(asyncio.Protocol):
         allow_extra_time(self.ended.done)
         HAS_LEFT.set(self.ended.done)
         try:
-            while not self._is_closing and (self._has_input or not self.ended.done()):
+            while not self._is_closing:
+                if not self._has_input and self.ended.done():  # everything is served, and nothing more can arrive
+                    break
                 if not self._has_input:
                     self.keep_reading()
                     self._arrival = self._loop.create_future()

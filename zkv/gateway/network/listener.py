@@ -42,12 +42,15 @@ class Listener:
         await asyncio.gather(*self._opening)
 
     def _accept_batch(self) -> asyncio.Protocol:
-        for listening in self._server.sockets if self._server else ():
+        sockets = self._server.sockets if self._server else ()
+        for listening in sockets:
             # The usual error is that no connection is left. uvloop deals with the others when it next accepts.
             with suppress(OSError), socket.socket(fileno=os.dup(listening.fileno())) as copy:
                 copy.setblocking(False)
                 for _ in range(BATCH):
-                    self._opening.add(task := asyncio.create_task(self._open(copy.accept()[0])))
+                    accepted, _address = copy.accept()
+                    task = asyncio.create_task(self._open(accepted))
+                    self._opening.add(task)
                     task.add_done_callback(self._opening.discard)
         return self._new_protocol()
 

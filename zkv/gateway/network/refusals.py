@@ -34,6 +34,7 @@ class RefusalLog:
             total = self._counts.total()
             commonest = self._counts.most_common(_SHOWN_REASONS)
             reasons = (f"{reason} ({count:,}, last from {self._last_addresses[reason]})" for reason, count in commonest)
-            _LOG.warning("refused %d connection%s: %s", total, "s" * (total > 1), "; ".join(reasons))
+            plural = "s" if total > 1 else ""
+            _LOG.warning("refused %d connection%s: %s", total, plural, "; ".join(reasons))
             self._counts.clear()
             self._logged_s = now_s()

@@ -75,9 +75,11 @@ class Holder:
             self.is_worker = self._holds.mode == "always"
         elif not has_account:
             return False
-        elif not self.is_worker and (sender := sender_of(command, request)):
-            self.is_worker = sender == "worker"
-            return True
+        elif not self.is_worker:
+            sender = sender_of(command, request)
+            if sender:
+                self.is_worker = sender == "worker"
+                return True
         return self.is_worker
 
     def must_hold_any_get(self, keys: Sequence[bytes]) -> bool:
@@ -145,7 +147,8 @@ class Holder:
 
     def on_input(self) -> None:
         """Note that the client has sent something."""
-        self._input_tick, self._input_s = self._holds.ticks.mark(), now_s()
+        self._input_tick = self._holds.ticks.mark()
+        self._input_s = now_s()
 
     def on_disconnect(self) -> None:
         """Note that the client has closed its side. If it was waiting for a reply, it has given up."""
@@ -195,8 +198,10 @@ class Holder:
                 return False
             if not is_overdue:
                 return waited_s >= limits.STALL_S and database is not None and has_silent_primary(database.client)
-        may_have_steps = not self._is_exec and (type(plan) is Action or getattr(plan, "alone", None))
-        if not may_have_steps or database is None:
+        if self._is_exec or database is None:
+            return True
+        may_have_steps = type(plan) is Action or getattr(plan, "alone", None) is not None
+        if not may_have_steps:
             return True
         # A long flush or trim is not left half done while its requests are being answered.
         return database.check_stall() or longest_wait_s(database.client) > max(waited_s / 2, limits.PATIENCE_S)

@@ -77,20 +77,26 @@ class OpenWrites:
     def begin(self, following: Plan) -> None:
         """Note that the planned writes begin, except that of the plan which follows their run."""
         begun = self.planned
-        self.planned = [begun.pop()] if begun and begun[-1][0] is following else []
+        self.planned = []
+        if begun:
+            last_plan, _ = begun[-1]
+            if last_plan is following:
+                self.planned.append(begun.pop())
         self.running = [write for _, write in begun]
 
     @contextmanager
     def without_effect(self) -> Iterator[None]:
         """Expect no copy of a single write if its client leaves within the block."""
         running = self.running
-        self.running = running if len(running) > 1 else []
+        if len(running) <= 1:
+            self.running = []
         yield
         self.running = running
 
     def abandon(self, is_worker: bool) -> None:
         """Expect a copy of each write that may have an effect."""
+        within_s = limits.WORKER_RESEND_S if is_worker else limits.RESEND_S
         for write in self.running + self.copies:
-            self._abandoned.add(write.fingerprint(is_worker), limits.WORKER_RESEND_S if is_worker else limits.RESEND_S)
+            self._abandoned.add(write.fingerprint(is_worker), within_s)
         self.running = []
         self.copies = []

@@ -38,8 +38,10 @@ _UUID: Final = re.compile(rb"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 def sender_of(command: Command, request: Request) -> Sender | None:
     """Return who sends a command if it belongs to a task queue, and otherwise None."""
-    if command.name in _BY_ARGUMENTS and (sender := _BY_ARGUMENTS[command.name](command, request)):
-        return sender
+    if command.name in _BY_ARGUMENTS:
+        sender = _BY_ARGUMENTS[command.name](command, request)
+        if sender:
+            return sender
     return _by_name(command, request[1]) if len(request) > 1 else None
 
 
@@ -73,7 +75,8 @@ def _by_name(command: Command, name: bytes) -> Sender | None:
         belongs_to_worker = _WORKER_PART.search(name, 0, SEARCHED_BYTES)
     else:
         return None
-    return "worker" if belongs_to_worker and ("write" in command.flags or command.name == "watch") else "any client"
+    may_change = "write" in command.flags or command.name == "watch"
+    return "worker" if belongs_to_worker and may_change else "any client"
 
 
 def _by_script(command: Command, request: Request) -> Sender | None:
@@ -83,9 +86,14 @@ def _by_script(command: Command, request: Request) -> Sender | None:
     of BullMQ and Bull.
     """
     count = request[2]
-    if count == b"1" and len(request) > 7 and _UUID.fullmatch(request[7]) and request[4] in _DRAMATIQ_OPERATIONS:
-        return _DRAMATIQ_OPERATIONS[request[4]]
-    keys = request[3 : 3 + int(count)] if len(count) <= 2 and count.isdigit() else ()
+    if count == b"1" and len(request) > 7:
+        operation = request[4]
+        broker_id = request[7]
+        if _UUID.fullmatch(broker_id) and operation in _DRAMATIQ_OPERATIONS:
+            return _DRAMATIQ_OPERATIONS[operation]
+    if len(count) > 2 or not count.isdigit():
+        return None
+    keys = request[3 : 3 + int(count)]
     if any(key.endswith(b":stalled") for key in keys):
         return "worker"
     if any(key.endswith((b":marker", b":meta-paused")) for key in keys):

@@ -113,9 +113,15 @@ def encode(reply: Reply, protocol: int, output: list[bytes]) -> None:
         output.append(b"+OK\r\n")
     elif kind is Status or kind is CommandError:
         line = str(reply).encode(errors="surrogateescape").translate(_ONE_LINE)
-        output.append(b"%b%b\r\n" % (b"+" if kind is Status else b"-", line))
+        marker = b"+" if kind is Status else b"-"
+        output.append(b"%b%b\r\n" % (marker, line))
     elif reply is None or reply is NULL_ARRAY:
-        output.append(b"_\r\n" if protocol == 3 else b"$-1\r\n" if reply is None else b"*-1\r\n")
+        if protocol == 3:
+            output.append(b"_\r\n")
+        elif reply is None:
+            output.append(b"$-1\r\n")
+        else:
+            output.append(b"*-1\r\n")
     elif kind in _AGGREGATES or kind is Several:
         if kind is not Several:
             output.append(_AGGREGATES[kind] % len(reply))

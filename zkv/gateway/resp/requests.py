@@ -72,8 +72,10 @@ class RequestParser:
     @property
     def held_bytes(self) -> int:
         """The memory for the input that has not been returned as a request."""
-        arguments = self.request_bytes + limits.ARGUMENT_OVERHEAD_BYTES * len(self._arguments) if self._lacking else 0
-        return self._start + self.unparsed_bytes + arguments
+        held = self._start + self.unparsed_bytes
+        if self._lacking:  # the arguments of an incomplete request
+            held += self.request_bytes + limits.ARGUMENT_OVERHEAD_BYTES * len(self._arguments)
+        return held
 
     def feed(self, data: bytes) -> None:
         """Add input."""
@@ -104,15 +106,19 @@ class RequestParser:
         """Return the next requests, without consuming them, if they are a run of GETs with short keys of one line."""
         if not self._data:
             self._join_chunks()
-        if self._lacking or (found := _GETS.match(self._data, self._start)) is None:
+        if self._lacking:  # the input continues an incomplete request
             return None
-        lines = found[0].split(b"\r\n")
+        found = _GETS.match(self._data, self._start)
+        if found is None:
+            return None
+        lines = found[0].split(b"\r\n")  # for each GET: "*2", "$3", "GET", the length of the key, and the key
+        length_lines = lines[3::_GET_LINES]
         keys = lines[4::_GET_LINES]
         # A shorter run is left to `next_request`, because the command after it may be able to join its batch.
         if found.end() < len(self._data) and len(keys) < limits.RUN_COMMANDS:
             return None
         # The expression does not compare a key with its announced length.
-        if lines[3::_GET_LINES] != [*map(_LENGTH_LINES.__getitem__, map(len, keys))]:
+        if length_lines != [*map(_LENGTH_LINES.__getitem__, map(len, keys))]:
             return None
         return GetRun(keys, found.end() - self._start)
 
@@ -137,14 +143,18 @@ class RequestParser:
         count = _SHORT_COUNTS.get(window[:4])
         if count is None:
             return None
+        # The first line has the count. Each argument then has a line with its length, and one with its bytes.
         lines = window.split(b"\r\n", 2 * count + 1)
         rest = lines.pop()
         arguments = lines[2::2]
         lengths = [*map(len, arguments)]
-        if len(arguments) < count or lines[1::2] != [*map(_LENGTH_LINES.__getitem__, lengths)]:
+        if len(arguments) < count:  # the request does not end within the window
+            return None
+        if lines[1::2] != [*map(_LENGTH_LINES.__getitem__, lengths)]:  # for example, an argument has a CRLF
             return None
         self._start += len(window) - len(rest)
-        self._needed, self.request_bytes = 1, sum(lengths)
+        self._needed = 1
+        self.request_bytes = sum(lengths)
         return arguments
 
     def _parse_array(self, is_trusted: bool) -> Request | None:
@@ -156,7 +166,10 @@ class RequestParser:
                 self._await_line(_HEADER_BYTES, "invalid multibulk length")
                 return None
             digits = data[start + 1 : end]
-            if not digits.removeprefix(b"-").isdigit() or (count := int(digits)) > limits.REQUEST_ARGUMENTS:
+            if not digits.removeprefix(b"-").isdigit():
+                raise BadRequest("invalid multibulk length")
+            count = int(digits)
+            if count > limits.REQUEST_ARGUMENTS:
                 raise BadRequest("invalid multibulk length")
             if count > limits.UNAUTHENTICATED_ARGUMENTS and not is_trusted:
                 raise BadRequest("unauthenticated multibulk length")
@@ -169,6 +182,7 @@ class RequestParser:
         lacking = self._lacking
         size = self.request_bytes
         self._needed = 1
+        # One call parses a limited number of arguments, and leaves the others for later calls.
         later = lacking - _STEP_ARGUMENTS if lacking > _STEP_ARGUMENTS else 0
         while lacking > later and start < len(data):
             if data[start] != _BULK:
@@ -179,9 +193,12 @@ class RequestParser:
                 self._await_line(_HEADER_BYTES, "invalid bulk length")
                 break
             digits = data[start + 1 : end]
-            if not digits.isdigit() or size + (length := int(digits)) > most:
-                raise BadRequest("invalid bulk length" if is_trusted else "unauthenticated bulk length")
-            stop = end + length + 4
+            if not digits.isdigit():
+                raise _bad_bulk_length(is_trusted)
+            length = int(digits)
+            if size + length > most:
+                raise _bad_bulk_length(is_trusted)
+            stop = end + length + 4  # a CRLF comes before the argument, and another after it
             if stop > len(data):
                 self._needed = stop - start
                 break
@@ -189,8 +206,8 @@ class RequestParser:
                 raise BadRequest("expected CRLF after a bulk string")
             arguments.append(data[end + 2 : stop - 2])
             start = stop
-            size = size + length
-            lacking = lacking - 1
+            size += length
+            lacking -= 1
         self._start = start
         self._lacking = lacking
         self.request_bytes = size
@@ -220,6 +237,10 @@ class RequestParser:
         self._needed = present + 1
 
 
+def _bad_bulk_length(is_trusted: bool) -> BadRequest:
+    return BadRequest("invalid bulk length" if is_trusted else "unauthenticated bulk length")
+
+
 def _split_words(line: bytes) -> Request:
     """Return the arguments of an inline command, which may be quoted as in redis-cli."""
     words = []
@@ -235,4 +256,7 @@ def _split_words(line: bytes) -> Request:
 
 
 def _unescaped(escape: re.Match[bytes]) -> bytes:
-    return bytes.fromhex(escape[1][1:].decode()) if len(escape[1]) > 1 else _ESCAPED.get(escape[1], escape[1])
+    code = escape[1]
+    if len(code) > 1:  # an "x" and two hexadecimal digits
+        return bytes.fromhex(code[1:].decode())
+    return _ESCAPED.get(code, code)
