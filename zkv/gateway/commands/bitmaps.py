@@ -34,7 +34,10 @@ def _apply(key: bytes, operations: Sequence[Operation], combine: Callable[[list[
     def change(old: bytes | None) -> tuple[bytes | None, Reply]:
         text = bytearray(padded(old, length))
         reply = combine([operation.apply(text) for operation in operations])
-        return None if (new := bytes(text)) == old else new, reply
+        new = bytes(text)
+        if new == old:
+            return None, reply
+        return new, reply
 
     return rewrite(key, change)
 

@@ -49,7 +49,10 @@ async def _hold_handshake(session: Session) -> None:
     On a paused Redis, a client that connects again after each timeout gets no further than its handshake. Otherwise
     each of its tries would leave another copy of a write, or another pop whose item nobody receives.
     """
-    if session.host.holds.mode == "always" and session.account and (end := session.account.end_of_outage()):
+    if session.host.holds.mode != "always" or session.account is None:
+        return
+    end = session.account.end_of_outage()
+    if end is not None:
         await asyncio.wait([end, session.peer.ended], timeout=limits.HOLD_S, return_when=asyncio.FIRST_COMPLETED)
 
 
@@ -79,7 +82,9 @@ def hello(session: Session, *arguments: bytes) -> Plan:
         if session.account is None:
             raise CommandError("NOAUTH HELLO must be called with the client already authenticated, or with AUTH")
         await _hold_handshake(session)
-        session.protocol, session.name = protocol, session.name if name is None else name
+        session.protocol = protocol
+        if name is not None:
+            session.name = name
         names = {b"server": b"redis", b"version": b"7.0.0", b"proto": protocol, b"id": session.id}
         return names | {b"mode": b"standalone", b"role": b"master", b"modules": []}
 
@@ -90,7 +95,13 @@ def hello(session: Session, *arguments: bytes) -> Plan:
 def auth(session: Session, first: bytes, *rest: bytes) -> Plan:
     if len(rest) > 1:
         raise CommandError(SYNTAX)
-    return Action(lambda: _log_in(session, first if rest else b"default", rest[0] if rest else first))
+    if rest:
+        user = first
+        password = rest[0]
+    else:
+        user = b"default"
+        password = first
+    return Action(lambda: _log_in(session, user, password))
 
 
 async def _log_in(session: Session, user: bytes, password: bytes) -> Reply:
@@ -146,7 +157,8 @@ def reset(session: Session) -> Plan:
         session.name = b""
         session.has_unchecked_login = False
         if session.account is not None:
-            session.account, session.login_from_s = session.host.accounts.anonymous, now_s()
+            session.account = session.host.accounts.anonymous
+            session.login_from_s = now_s()
             session.peer.count_for(None)
         return Status("RESET")
 
@@ -209,7 +221,8 @@ def _line_of(session: Session) -> str:
 @command("acl|whoami", "noscript", keys=NO_KEYS)
 def whoami(session: Session) -> Plan:
     secret = session.account.secret if session.account else None
-    return ((secret.user if secret else None) or "default").encode()
+    user = secret.user if secret else None
+    return (user or "default").encode()
 
 
 def _checked_name(name: bytes) -> bytes:

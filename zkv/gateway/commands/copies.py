@@ -47,7 +47,8 @@ def stored_in(
 
     async def run(tx: AsyncTransaction) -> Reply:
         items = await compute(tx)
-        if len(items) > (most := _most_items(kind)):
+        most = _most_items(kind)
+        if len(items) > most:
             raise CommandTooLarge(f"the zkv gateway cannot store this result: it has more than {most:,} items")
         await _replace(tx, kind, target, items)
         return len(items)
@@ -71,7 +72,8 @@ async def copy_key(tx: AsyncTransaction, kind: str, source: Name, target: Name, 
 
 async def _copy_collection(tx: AsyncTransaction, kind: str, source: Name, target: Name) -> None:
     collection = opened(tx, kind, source)
-    if await collection.length() > (most := _most_items(kind)):
+    most = _most_items(kind)
+    if await collection.length() > most:
         raise TooLarge(f"it has more than {most:,} items")
     if kind == "stream":
         items = await run_procedure(tx, _stream_items(tx, checked_key(source)))
@@ -107,7 +109,7 @@ def _members_of(item: CopiedItem) -> int:
     part = GroupPart.of(item)
     if part:
         return 1 + len(part.consumers) + 4 * len(part.pending)
-    return bool(item[0])
+    return 1 if item[0] else 0
 
 
 def _write_stream(tx: AsyncTransaction, key: StoredKey, items: Sequence[CopiedItem]) -> Procedure[None]:
@@ -116,7 +118,8 @@ def _write_stream(tx: AsyncTransaction, key: StoredKey, items: Sequence[CopiedIt
 
 
 def _most_items(kind: str) -> int:
-    return limits.COPIED_ENTRIES // (2 if kind == "sorted set" else 1)
+    entries_each = 2 if kind == "sorted set" else 1
+    return limits.COPIED_ENTRIES // entries_each
 
 
 async def _all_items(collection: Any, kind: str) -> list[Any]:
@@ -125,10 +128,15 @@ async def _all_items(collection: Any, kind: str) -> list[Any]:
         return list(await collection.get(slice(None)))
     if kind == "hash":
         return list((await collection.copy()).items())
-    return list(await (collection.copy() if kind == "set" else collection.range_by_rank()))
+    if kind == "set":
+        return list(await collection.copy())
+    return list(await collection.range_by_rank())
 
 
 async def _replace(tx: AsyncTransaction, kind: str, key: Name, items: Sequence[Any]) -> None:
     await tx.delete(key)
     collection = opened(tx, kind, key)
-    await (collection.extend if kind == "deque" else collection.update)(items)
+    if kind == "deque":
+        await collection.extend(items)
+    else:
+        await collection.update(items)

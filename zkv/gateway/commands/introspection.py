@@ -31,7 +31,10 @@ def _families() -> dict[bytes, list[bytes]]:
     """Return the name of each command, with those of its subcommands."""
     families: dict[bytes, list[bytes]] = {}
     for name in sorted(COMMANDS):
-        families.setdefault(name.partition(b"|")[0], []).extend([name] if b"|" in name else [])
+        family, separator, _ = name.partition(b"|")
+        subcommands = families.setdefault(family, [])
+        if separator:
+            subcommands.append(name)
     return families
 
 
@@ -52,7 +55,8 @@ def _info(name: bytes) -> Reply:
         return [name, -2, Members(), *NO_KEYS, Members(), Members(), Members(), subcommands]
     flags: list[str] = [flag for flag in _REDIS_FLAGS if flag in row.flags]
     has_movable_keys = row.name in _KEY_COUNT_AT or row.name in ("xread", "xreadgroup", "sort", "sort_ro")
-    if "write" not in row.flags and (row.keys != NO_KEYS or has_movable_keys):
+    has_keys = row.keys != NO_KEYS or has_movable_keys
+    if has_keys and "write" not in row.flags:
         flags.append("readonly")
     if has_movable_keys:
         flags.append("movablekeys")
@@ -75,11 +79,12 @@ def _keys(row: table.Command, request: Sequence[bytes]) -> list[bytes]:
         count = integer(request[place], _INVALID)
         if not 0 <= count < len(request) - place:
             raise CommandError(_INVALID)
-        return [*request[1 : 1 + row.name.endswith("store")], *request[place + 1 : place + 1 + count]]
+        destination = [request[1]] if row.name.endswith("store") else []
+        return [*destination, *request[place + 1 : place + 1 + count]]
     if row.name in ("xread", "xreadgroup"):
         at = 1
-        while at < len(request) and (width := _READ_OPTIONS.get(request[at].lower())):
-            at += width
+        while at < len(request) and request[at].lower() in _READ_OPTIONS:
+            at += _READ_OPTIONS[request[at].lower()]
         rest = request[at + 1 :]
         if not rest or len(rest) % 2 or request[at].lower() != b"streams":
             raise CommandError(_INVALID)

@@ -106,7 +106,9 @@ def _conditions(options: Sequence[bytes]) -> set[bytes]:
 
 
 def _touch(key: Name, ttl_s: float) -> KeyCommand:
-    return KeyCommand(key, lambda kv: kv.touch(key, ttl_s), _flag, is_direct=True) if ttl_s > 0 else _delete(key)
+    if ttl_s > 0:
+        return KeyCommand(key, lambda kv: kv.touch(key, ttl_s), _flag, is_direct=True)
+    return _delete(key)
 
 
 def _expire(session: Session, name: str, unit: Unit, key: Name, when: bytes, options: Sequence[bytes]) -> Plan:
@@ -217,12 +219,14 @@ def _rename(source: Name, target: Name, *, replaces: bool) -> TransactionCommand
         kind = await tx.kind(source)
         if kind is None:
             raise CommandError("ERR no such key")
-        moves = source != target and (replaces or not await tx.exists(target))
-        if moves:
-            with moving_to(tx, target):
-                await copy_key(tx, kind, source, target, "RENAME")
-            await tx.delete(source)
-        return OK if replaces else int(moves)
+        if source == target:
+            return OK if replaces else 0
+        if not replaces and await tx.exists(target):
+            return 0
+        with moving_to(tx, target):
+            await copy_key(tx, kind, source, target, "RENAME")
+        await tx.delete(source)
+        return OK if replaces else 1
 
     return TransactionCommand([source, target], run)
 
@@ -246,18 +250,23 @@ def copy(session: Session, key: bytes, new_key: bytes, *options: bytes) -> Plan:
     for word in map(bytes.lower, rest):
         if word == b"replace":
             replaces = True
-        elif word != b"db" or (index := next(rest, None)) is None:
+            continue
+        index = next(rest, None)
+        if word != b"db" or index is None:
             raise CommandError(SYNTAX)
-        elif not 0 <= (number := integer(index)) < limits.DATABASES:
+        number = integer(index)
+        if not 0 <= number < limits.DATABASES:
             raise CommandError("ERR DB index is out of range")
-        elif number != session.database_number:
+        if number != session.database_number:
             raise CommandError("ERR the zkv gateway cannot COPY to another database")
     if source == target:
         raise CommandError("ERR source and destination objects are the same")
 
     async def run(tx: AsyncTransaction) -> Reply:
         kind = await tx.kind(source)
-        if kind is None or (not replaces and await tx.exists(target)):
+        if kind is None:
+            return 0
+        if not replaces and await tx.exists(target):
             return 0
         await copy_key(tx, kind, source, target, "COPY")
         return 1

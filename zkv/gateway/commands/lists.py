@@ -48,10 +48,14 @@ def _push(key: Name, arguments: Iterable[bytes], *, left: bool) -> KeyCommand:
 
 def _if_present(push: KeyCommand) -> TransactionCommand:
     async def run(tx: AsyncTransaction) -> Reply:
-        return await tx.deque(push.key).length() and await push.send(tx)
+        if not await tx.deque(push.key).length():
+            return 0
+        return await push.send(tx)
 
     async def in_steps(database: Database) -> Reply:
-        return await database.client.deque(push.key).length() and await database.execute(replace(push, is_direct=False))
+        if not await database.client.deque(push.key).length():
+            return 0
+        return await database.execute(replace(push, is_direct=False))
 
     return splittable(TransactionCommand([push.key], run), in_steps)
 
@@ -89,7 +93,9 @@ def linsert(session: Session, key: bytes, where: bytes, pivot: bytes, value: byt
             if type(error) is not ValueError:  # some errors of zkv are ValueErrors
                 raise
             return -1 if await deque.length() else 0
-        return await deque.insert(index + is_after, stored(value))
+        if is_after:
+            index += 1
+        return await deque.insert(index, stored(value))
 
     return TransactionCommand([name], run)
 
@@ -102,7 +108,8 @@ def lset(session: Session, key: bytes, index: bytes, value: bytes) -> Plan:
         length = await tx.deque(name).length()
         if not length:
             raise CommandError("ERR no such key")
-        if not -length <= (at := integer(index)) < length:
+        at = integer(index)
+        if not -length <= at < length:
             raise CommandError("ERR index out of range")
         await tx.deque(name).put(at, stored(value))
         return OK
@@ -168,15 +175,22 @@ def lpos(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
     async def run(tx: AsyncTransaction) -> Reply:
         deque = tx.deque(name)
         found = list[int]()
-        indices = range(await deque.length())[:: 1 if rank > 0 else -1][: most or None]
+        indices = range(await deque.length())
+        if rank < 0:
+            indices = indices[::-1]
+        if most:
+            indices = indices[:most]
         while indices and (needed is None or len(found) < needed):
             page = indices[:MAX_ITEMS]
             indices = indices[MAX_ITEMS:]
-            values = await deque.get(slice(page.start, None if page.stop < 0 else page.stop, page.step))
+            stop = None if page.stop < 0 else page.stop  # in a slice, -1 would stand for the last item
+            values = await deque.get(slice(page.start, stop, page.step))
             found += (
                 at for at, item in zip(page, values, strict=True) if type(item) is type(wanted) and item == wanted
             )
-        return next(iter(found[skipped:]), None) if count is None else found[skipped:needed]
+        if count is None:
+            return next(iter(found[skipped:]), None)
+        return found[skipped:needed]
 
     return TransactionCommand([name], run)
 
@@ -249,7 +263,10 @@ def move(session: Session, source: Name, target: Name, from_left: bool, to_left:
         reply = _only(values)
         if reply is not None and not session.quick_runs.buffer(tx, push, pop):
             await push(tx)
-            await (origin.popleft_many if from_left else origin.pop_many)(1)
+            if from_left:
+                await origin.popleft_many(1)
+            else:
+                await origin.pop_many(1)
         return reply
 
     return TransactionCommand([source, target], run)

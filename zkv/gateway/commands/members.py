@@ -72,19 +72,16 @@ class Choice(NamedTuple):
     def among(self, items: Sequence[Any]) -> list[Any]:
         """Return items that are chosen uniformly."""
         count = 1 if self.wanted is None else self.wanted
-        return (
-            SYSTEM_RANDOM.choices(items, k=-count)
-            if count < 0 and items
-            else SYSTEM_RANDOM.sample(items, min(abs(count), len(items)))
-        )
+        if count < 0 and items:
+            return SYSTEM_RANDOM.choices(items, k=-count)
+        return SYSTEM_RANDOM.sample(items, min(abs(count), len(items)))
 
     def reply(self, rows: Sequence[Sequence[Reply]]) -> Reply:
         """Return the reply for the chosen items. Each is a name, and then its value if that is wanted."""
         if self.wanted is None:
             return rows[0][0] if rows else None
-        if (
-            self.wanted < 0
-            and sum(len(part) for row in rows for part in row if type(part) is bytes) > limits.RANDOM_BYTES
-        ):
-            raise CommandError(f"ERR the reply would exceed {limits.RANDOM_BYTES:,} bytes: ask for fewer items")
+        if self.wanted < 0:  # repeated items can make the reply much larger than the collection
+            size = sum(len(part) for row in rows for part in row if type(part) is bytes)
+            if size > limits.RANDOM_BYTES:
+                raise CommandError(f"ERR the reply would exceed {limits.RANDOM_BYTES:,} bytes: ask for fewer items")
         return Pairs(rows) if self.with_values else [row[0] for row in rows]

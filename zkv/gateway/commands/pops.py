@@ -48,7 +48,10 @@ async def pop_in_steps(
     taken = list[Any]()
     size = 0
     try:
-        while len(taken) < count and size < limits.POPPED_BYTES and (page := await take(count - len(taken))):
+        while len(taken) < count and size < limits.POPPED_BYTES:
+            page = await take(count - len(taken))
+            if not page:
+                break
             taken += page
             size += sum(len(item(value[0] if type(value) is tuple else value)) for value in page)
     except (CommandError, ZkvError) as error:
@@ -97,7 +100,8 @@ class Pop(ABC):
 
     def plan(self, key: Name) -> KeyCommand | TransactionCommand:
         """Return the plan for one key. Only a single item is certain to fit into one request."""
-        if self.count == 1 and (send := self._take_one(key)) is not None:
+        send = self._take_one(key) if self.count == 1 else None
+        if send is not None:
             return KeyCommand(
                 key, send, partial(self._convert, key), is_direct=True, explain=partial(self._check_next, key)
             )
@@ -122,7 +126,8 @@ class Pop(ABC):
                     return self._convert(key, taken)
             return self.nothing
 
-        return splittable(plan, in_steps, entries if self.entries_each * self.count > limits.ATOMIC_ENTRIES else None)
+        may_be_large = self.entries_each * self.count > limits.ATOMIC_ENTRIES
+        return splittable(plan, in_steps, entries if may_be_large else None)
 
     def _take_page(self, key: Name, most: int) -> Any:
         """Remove a page of up to `most` items. A kind whose items Redis cannot all show must check them first."""
@@ -146,7 +151,10 @@ class Pop(ABC):
         found = await self.peek(tx, key)
         reply = self._convert(key, found)
         left = len(found)
-        while left and (taken := await self.take(tx, key, left)):
+        while left:
+            taken = await self.take(tx, key, left)
+            if not taken:
+                break
             left -= len(taken)
         return reply
 
@@ -165,9 +173,14 @@ class ListPop(Pop):
     def _take_page(self, key: Name, most: int) -> Awaitable[list[Any]]:
         async def run(tx: AsyncTransaction) -> Reply:
             deque = tx.deque(key)
-            if self.shown(page := await for_gateway.end_page(deque, min(most, MAX_ITEMS), left=self.is_first)):
-                # Unlike a pop, a trim does not count the size of the items against the limits of a transaction.
-                await (deque.trim(len(page)) if self.is_first else deque.trim(None, -len(page)))
+            page = await for_gateway.end_page(deque, min(most, MAX_ITEMS), left=self.is_first)
+            if not self.shown(page):  # this raises WRONGTYPE before anything is removed
+                return page
+            # Unlike a pop, a trim does not count the size of the items against the limits of a transaction.
+            if self.is_first:
+                await deque.trim(len(page))
+            else:
+                await deque.trim(None, -len(page))
             return page
 
         return self.database.transact([key], run)
@@ -243,7 +256,8 @@ def keys_and_count(
     options = rest[at + 1 :]
     count = 1
     if len(options) > 1 and options[0].lower() == b"count":
-        options, count = options[2:], at_least(1, options[1], "ERR count should be greater than 0")
+        count = at_least(1, options[1], "ERR count should be greater than 0")
+        options = options[2:]
     if options:
         raise CommandError(SYNTAX)
     return list(dict.fromkeys(all_stored(rest[:at]))), end, count

@@ -84,7 +84,9 @@ def _publish(session: Session, kind: Kind, channel: bytes, message: bytes) -> Pl
             await check_right_to_publish(session)
         except AccessDenied as error:
             raise reply_to(error) from None
-        return postpone(None) if is_postponed else count(await add(tx))
+        if is_postponed:
+            return postpone(None)
+        return count(await add(tx))
 
     call = KeyCommand(key, add, count, is_direct=True)
     earlier = session.host.subscriptions.pending.concerning(kind, channel)

@@ -49,7 +49,10 @@ class _Options(NamedTuple):
 
 
 def _cursor(text: bytes) -> int:
-    if not _CURSOR.fullmatch(text) or abs(number := int(text or b"0")) >= 2**64:
+    if not _CURSOR.fullmatch(text):
+        raise CommandError("ERR invalid cursor")
+    number = int(text or b"0")
+    if abs(number) >= 2**64:
         raise CommandError("ERR invalid cursor")
     return number % 2**64
 
@@ -100,7 +103,8 @@ async def _page(kv: AsyncClient, cursor: int, limit: int, prefix: bytes = b"") -
         if cursor:
             return names, cursor
     keys, cursor = await kv.keys_page(prefix, cursor % _BYTES_KEYS, limit)
-    return names + _visible(keys), cursor and _BYTES_KEYS + cursor
+    following = _BYTES_KEYS + cursor if cursor else 0
+    return names + _visible(keys), following
 
 
 async def _all_pages(kv: AsyncClient, *prefixes: Name) -> AsyncIterator[list[bytes]]:
@@ -156,7 +160,7 @@ def _check_flush_mode(words: Sequence[bytes]) -> None:
 @command("scan", "all_keys", keys=NO_KEYS)
 def scan(session: Session, cursor: bytes, *words: bytes) -> Plan:
     start = _cursor(cursor)
-    (pattern, limit, type_name) = _options(words, has_type=True)
+    pattern, limit, type_name = _options(words, has_type=True)
 
     async def run() -> Reply:
         kv = session.database.client
@@ -181,7 +185,8 @@ def keys(session: Session, text: bytes) -> Plan:
         found: dict[bytes, None] = {}
         size = 0
         async for page in _all_pages(session.database.client, *_prefixes(pattern.prefix)):
-            found |= dict.fromkeys(names := await pattern.select(page))
+            names = await pattern.select(page)
+            found |= dict.fromkeys(names)
             size += sum(map(len, names)) + limits.ARGUMENT_OVERHEAD_BYTES * len(names)
             if size > limits.LISTED_BYTES:
                 raise CommandError("ERR too many keys match the pattern: use SCAN")
@@ -269,7 +274,9 @@ async def _read_rows(read: PageReader, after: Any, least_bytes: int) -> tuple[Ro
     size = 0
     has_more = True
     while has_more and (len(rows) < 2 or size < least_bytes):
-        page, has_more = await read(rows[-1][0] if rows else after)
+        if rows:
+            after = rows[-1][0]
+        page, has_more = await read(after)
         rows += page
         if least_bytes:
             size += sum(len(bulk(part) or b"") + limits.ARGUMENT_OVERHEAD_BYTES for row in page for part in row)
@@ -305,7 +312,8 @@ def _scan_elements(session: Session, read: _Reader, key: Name, cursor: int, word
         pattern = _options(words, has_type=False).pattern
         following = 0
         if has_more:
-            following = cursors.issue(collection, rows[-2][0], rows.pop()[0])
+            next_row = rows.pop()  # the next page begins with it
+            following = cursors.issue(collection, last=rows[-1][0], following=next_row[0])
         if read is _read_sorted_set:
             rows.sort(key=lambda row: row[1])  # as Redis returns a small sorted set
         names = [bulk(row[0]) or b"" for row in rows]

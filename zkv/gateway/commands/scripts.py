@@ -105,7 +105,9 @@ async def _find(session: Session, digest: bytes, *, trusts_cache: bool) -> bytes
 async def _load(session: Session, source: bytes, *, is_eval: bool = False) -> bytes:
     if len(source) > limits.SCRIPT_BYTES:
         raise CommandError(f"ERR a script may have at most {limits.SCRIPT_BYTES:,} bytes")
-    async with _lend(session, digest := digest_of(source), _parse(source)[0]):
+    digest = digest_of(source)
+    code, _ = _parse(source)
+    async with _lend(session, digest, code):
         pass  # only a script that compiles is stored
     await session.host.scripts.add(_account(session), digest, source, is_eval=is_eval)
     return digest
@@ -146,13 +148,16 @@ def _plan(
     async def body(tx: AsyncTransaction) -> Reply:
         if given is not None and not session.host.scripts.is_recent(_account(session), digest):
             await _load(session, given, is_eval=True)
-        source = await _find(session, digest, trusts_cache=True) if given is None else given
+        source = given
+        if source is None:
+            source = await _find(session, digest, trusts_cache=True)
         if source is None:
             raise CommandError(_NO_SCRIPT)
         code, flags = _parse(source)
-        if flags is not None and b"no-writes" not in flags and not may_write:
+        is_read_only = flags is not None and b"no-writes" in flags
+        if flags is not None and not is_read_only and not may_write:
             raise CommandError("ERR Can not execute a script with write flag using *_ro command.")
-        run = _Run(session, tx, may_write and b"no-writes" not in (flags or ()))
+        run = _Run(session, tx, may_write=may_write and not is_read_only)
         async with _lend(session, digest, code) as interpreter:
             is_quick = session.quick_runs.begin(digest)
             return await interpreter.run(digest, rest[:count], rest[count:], run.serve, is_quick=is_quick)
@@ -185,7 +190,8 @@ class _Run:
         name = words[0].lower()
         if kind == b"call":
             return to_lua(await self._execute(name, plan), number)
-        if not (name in _BUFFERED and self._buffer(plan)):
+        is_buffered = name in _BUFFERED and self._buffer(plan)
+        if not is_buffered:
             check_ignored(await self._execute(name, plan))
         return None
 
@@ -198,7 +204,11 @@ class _Run:
     def _buffer(self, plan: Plan) -> bool:
         """Leave a command to the commit in the form that it has in a batch. Return False if that is not possible."""
         session = self._session
-        calls = [plan] if type(plan) is KeyCommand else plan.calls if type(plan) is KeyCommands else ()
+        calls: Sequence[KeyCommand] = ()
+        if type(plan) is KeyCommand:
+            calls = [plan]
+        elif type(plan) is KeyCommands:
+            calls = plan.calls
         if not 0 < len(calls) <= limits.DIRECT_ARGUMENTS:
             return False
         if session.host.dollars.at((session.database_number, calls[0].key)):  # a reader must be told a new entry's id
@@ -213,10 +223,13 @@ class _Run:
         if "noscript" not in found.flags:
             if "write" in found.flags and not self._may_write:
                 raise CommandError("ERR Write commands are not allowed from read-only scripts.")
-            self._has_written |= "write" in found.flags
-            # These read outside the transaction. A scan that has begun need not see later writes.
-            if self._has_written and "all_keys" in found.flags and (found.name != "scan" or request[1] == b"0"):
-                raise CommandError(f"ERR the zkv gateway lets a script begin '{found.name}' only before its writes")
+            if "write" in found.flags:
+                self._has_written = True
+            if self._has_written and "all_keys" in found.flags:
+                # These read outside the transaction. A scan that has begun need not see later writes.
+                continues_scan = found.name == "scan" and request[1] != b"0"
+                if not continues_scan:
+                    raise CommandError(f"ERR the zkv gateway lets a script begin '{found.name}' only before its writes")
             plan = found.plan(self._session, request)
             if type(plan) is not Action:
                 return plan

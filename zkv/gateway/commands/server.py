@@ -71,7 +71,7 @@ def _server(session: Session) -> _Fields:
 
 def _clients(session: Session) -> _Fields:
     sessions = session.host.sessions()
-    user = session.account and session.account.user
+    user = session.account.user if session.account else None
     if user and session.host.has_several_users():
         sessions = [other for other in sessions if other.account and other.account.user == user]
     blocked = sum(other.is_blocked for other in sessions)
@@ -88,7 +88,8 @@ def _memory(session: Session) -> _Fields:
 
 def _traffic(session: Session) -> Traffic:
     """Return the counters of the whole gateway, or for a user only those of its own credential."""
-    is_user = session.account and session.account.user and not _usage(session).sees_everything
+    user = session.account.user if session.account else None
+    is_user = bool(user) and not _usage(session).sees_everything
     return session.traffic if is_user else session.host.accounts.total_traffic()
 
 
@@ -129,11 +130,14 @@ def _cpu(session: Session) -> _Fields:
 
 def _keyspace(session: Session) -> _Fields:
     keyspaces = _usage(session).keyspaces
-    return {
-        f"db{number}": f"keys={keys},expires={expiring},avg_ttl={expiring and 1000 * total_ttl_s // expiring}"
-        for number, (keys, expiring, total_ttl_s, _) in (keyspaces.by_number.items() if keyspaces else ())
-        if keys
-    }
+    if keyspaces is None:
+        return {}
+    fields = _Fields()
+    for number, (keys, expiring, total_ttl_s, _) in keyspaces.by_number.items():
+        if keys:
+            average_ttl_ms = 1000 * total_ttl_s // expiring if expiring else 0
+            fields[f"db{number}"] = f"keys={keys},expires={expiring},avg_ttl={average_ttl_ms}"
+    return fields
 
 
 _SECTIONS: Final[dict[str, Callable[[Session], _Fields]]] = {
@@ -171,7 +175,9 @@ def info(session: Session, *sections: bytes) -> Plan:
         await _refresh_usage(session, limits.KEYSPACE_AGE_S if is_monitor else limits.UNNAMED_KEYSPACE_AGE_S)
         return describe()
 
-    return describe() if _OF_CLUSTER.isdisjoint(titles) else Action(run, TransactionCommand((), lambda _: run()))
+    if _OF_CLUSTER.isdisjoint(titles):
+        return describe()
+    return Action(run, TransactionCommand((), lambda _: run()))
 
 
 @command("time", keys=NO_KEYS)

@@ -107,8 +107,10 @@ def spop(session: Session, key: bytes, *arguments: bytes) -> Plan:
         elif length <= limits.RANDOM_POP_MEMBERS and not pops_at_random():
             popped = Choice(wanted).among(list(await members.copy()))
             await members.discard(*popped)
-        # A page is empty only if another client has changed the set, and then this run does not commit.
-        while len(popped) < wanted and (page := await take(tx, wanted - len(popped))):
+        while len(popped) < wanted:
+            page = await take(tx, wanted - len(popped))
+            if not page:  # another client has changed the set, so this run does not commit
+                break
             popped += page
         return convert(popped)
 
@@ -122,7 +124,10 @@ def spop(session: Session, key: bytes, *arguments: bytes) -> Plan:
     if count in (None, 1) and pops_at_random():  # only a single member is certain to fit into one request
         return KeyCommand(name, partial(take, most=1), convert, is_direct=True)
     plan = TransactionCommand([name], body)
-    return splittable(plan, in_steps, entries if count > limits.ATOMIC_ENTRIES else None) if count else plan
+    if not count:
+        return plan
+    may_be_large = count > limits.ATOMIC_ENTRIES
+    return splittable(plan, in_steps, entries if may_be_large else None)
 
 
 @command("smove", "write", keys=TWO_KEYS)

@@ -71,7 +71,8 @@ def _parse(words: Sequence[bytes], *, may_store: bool) -> _Options:
                 raise CommandError(f"ERR a pattern may have at most {limits.PATTERN_BYTES:,} bytes")
             case [b"by", pattern]:
                 options.by = pattern
-                options.sorts = options.sorts and b"*" in pattern
+                if b"*" not in pattern:
+                    options.sorts = False
             case [b"get", pattern]:
                 options.gets.append(pattern)
             case [b"store", key] if may_store:
@@ -114,7 +115,10 @@ def _score_of(text: bytes | None) -> float:
         with suppress(OverflowError):
             score = float.fromhex(text.decode()) if match["hexadecimal"] else float(text)
             digits = match["decimal"] or match["hexadecimal"] or b""
-            if not digits.strip(b"0.") or not (isinf(score) or abs(score) < sys.float_info.min):
+            if not digits.strip(b"0."):  # it is spelled as zero or as infinity
+                return score
+            is_out_of_range = isinf(score) or abs(score) < sys.float_info.min
+            if not is_out_of_range:
                 return score
     raise CommandError(_NOT_NUMBER)
 
@@ -173,8 +177,12 @@ async def _look_up(tx: AsyncTransaction, pattern: bytes, items: Sequence[bytes])
 
     keys = await _converted(key_of, items)
     distinct = [key for key in dict.fromkeys(keys) if key is not None]
-    texts = await (_read_fields(tx, distinct, stored(name)) if name else _read_strings(tx, distinct))
-    return list(map(dict(zip(distinct, texts, strict=True)).get, keys))
+    if name:
+        texts = await _read_fields(tx, distinct, stored(name))
+    else:
+        texts = await _read_strings(tx, distinct)
+    by_key: dict[Name | None, bytes | None] = dict(zip(distinct, texts, strict=True))
+    return list(map(by_key.get, keys))
 
 
 # --- sorting ----------------------------------------------------------------------------------------------------------
@@ -231,7 +239,8 @@ def _plan(key: Name, options: _Options) -> TransactionCommand:
         if kind in _KINDS:
             with suppress(WrongType):  # the key has just been replaced
                 is_long = await opened(database.client, kind, key).length() > _QUICK_ITEMS
-        return await database.transact([key], run, now_s() + limits.SNAPSHOT_S if is_long else None)
+        until_s = now_s() + limits.SNAPSHOT_S if is_long else None
+        return await database.transact([key], run, until_s)
 
     async def run_for_store(tx: AsyncTransaction) -> list[Any]:
         return await _converted(lambda value: stored(value or b""), await run(tx))

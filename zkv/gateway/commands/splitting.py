@@ -114,7 +114,8 @@ def with_items(
 def _largest(items: Sequence[Any]) -> list[Any]:
     """Return the items with the longest name and the longest value. In a name, each NUL counts twice."""
     found: list[Any] = []
-    for column in zip(*items, strict=True) if type(items[0]) is tuple else [items]:
+    columns = zip(*items, strict=True) if type(items[0]) is tuple else [items]
+    for column in columns:
         if type(column[0]) is not float:
             texts = list(map(text_of, column))
             lengths = list(map(len, texts))

@@ -50,9 +50,11 @@ def _options(arguments: Sequence[bytes], groups: dict[bytes, str]) -> tuple[dict
     when = b""
     for word in map(bytes.lower, rest):
         group = groups.get(word)
-        if word in UNITS and (following := next(rest, None)) is not None:
-            group = "expiry"
-            when = following
+        if word in UNITS:
+            following = next(rest, None)
+            if following is not None:
+                group = "expiry"
+                when = following
         if group is None or chosen.setdefault(group, word) != word:
             raise CommandError(SYNTAX)
     return chosen, when
@@ -91,7 +93,9 @@ def put(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
     expiry = expiry_of(when, unit, "set")
     plan_for = partial(_put_with, name, new, chosen)
     fits_transaction = len(value) < SHARE_BYTES - MIB
-    return plan_with(session.database, name, expiry, plan_for) if fits_transaction else plan_for(expiry.left_s())
+    if fits_transaction:
+        return plan_with(session.database, name, expiry, plan_for)
+    return plan_for(expiry.left_s())
 
 
 def _put_with(name: Name, new: Name, chosen: dict[str, bytes], ttl_s: float | None) -> DataPlan:
@@ -106,10 +110,15 @@ def _put_with(name: Name, new: Name, chosen: dict[str, bytes], ttl_s: float | No
 
     async def run(tx: AsyncTransaction) -> Reply:
         old = bulk(await tx.get(name)) if "get" in chosen else None
-        is_met = not condition or await tx.exists(name) == (condition == b"xx")
-        if is_met:
-            await (tx.delete(name) if has_passed else tx.put(name, new, **how))
-        return OK if is_met and "get" not in chosen else old
+        if condition:
+            must_exist = condition == b"xx"
+            if await tx.exists(name) != must_exist:
+                return old
+        if has_passed:
+            await tx.delete(name)
+        else:
+            await tx.put(name, new, **how)
+        return old if "get" in chosen else OK
 
     return TransactionCommand([name], run)
 
@@ -173,7 +182,7 @@ def getdel(session: Session, key: bytes) -> Plan:
 @command("getex", "write")
 def getex(session: Session, key: bytes, *options: bytes) -> Plan:
     name = stored(key)
-    (chosen, when) = _options(options, _GETEX_OPTIONS)
+    chosen, when = _options(options, _GETEX_OPTIONS)
 
     async def run(tx: AsyncTransaction) -> Reply:
         value = bulk(await tx.get(name))
@@ -255,7 +264,8 @@ def strlen(session: Session, key: bytes) -> Plan:
 @command("substr")
 @command("getrange")
 def getrange(session: Session, key: bytes, start: bytes, end: bytes) -> Plan:
-    first, last = integer(start), integer(end)
+    first = integer(start)
+    last = integer(end)
     if 0 > first > last:  # Redis checks this before it moves both to the start of the string
         return examine(key, lambda _: b"")
     return examine(key, lambda text: text[slice(*bounds_of(first, last, len(text)))])

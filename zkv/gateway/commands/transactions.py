@@ -110,7 +110,9 @@ async def _execute(session: Session, queued: Queued) -> Reply:
     observed = {key: read for key, read in watched.items() if read is not None}
     if len(observed) < len(watched):  # a client that has pipelined its WATCH has not seen the error
         return NULL_ARRAY
-    return await (_execute_steps if queued.has_steps else _commit)(session, queued, observed)
+    if queued.has_steps:
+        return await _execute_steps(session, queued, observed)
+    return await _commit(session, queued, observed)
 
 
 def _steps_of(queued: Queued) -> list[Queued]:
@@ -135,10 +137,12 @@ async def _execute_steps(session: Session, queued: Queued, observed: WatchedKeys
             if outcome is NULL_ARRAY or type(outcome) is CommandError:
                 return _partly_executed(outcome, len(replies)) if has_written else outcome
             assert isinstance(outcome, list)
-            has_written |= any("write" in kind.flags for kind, _ in step.requests)
+            if any("write" in kind.flags for kind, _ in step.requests):
+                has_written = True
             replies += map(budget.charge, outcome)
     except ZkvError as error:
-        error.outcome_unknown |= has_written
+        if has_written:
+            error.outcome_unknown = True
         raise
     return replies
 
@@ -155,8 +159,10 @@ def _partly_executed(failure: Reply, commands: int) -> CommandError:
 
 async def _execute_on_all_keys(session: Session, step: Queued, observed: WatchedKeys) -> Reply:
     """Execute the only command of a step, and reply as `_commit` does."""
-    if observed and (verdict := await _commit(session, Queued(), observed)) != []:
-        return verdict
+    if observed:
+        verdict = await _commit(session, Queued(), observed)  # an empty transaction only checks the watched keys
+        if verdict != []:
+            return verdict
     ((kind, request),) = step.requests
     plan = kind.plan(session, request)
     reply = await session.execute(plan)
@@ -172,7 +178,8 @@ async def _commit(session: Session, queued: Queued, observed: WatchedKeys) -> Re
     if messages:
         with suppress(ZkvError):  # PUBLISH then checks again, which turns a batch into a slower transaction
             await check_right_to_publish(session, limits.PUBLISH_CHECK_S)
-    budget, plans = ReplyBudget(), list[Plan]()
+    budget = ReplyBudget()
+    plans: list[Plan] = []
 
     async def plan_and_execute() -> list[Reply]:
         nonlocal budget, plans
@@ -193,9 +200,13 @@ async def _commit(session: Session, queued: Queued, observed: WatchedKeys) -> Re
         return NULL_ARRAY
     except ZkvError as error:
         return reply_to_exec(error, len(plans))
-    for at, (kind, request) in enumerate(queued.requests if refusals else ()):
-        if _publishes(kind) and (refusal := refusals.get((request[1], request[2]))):
-            replies[at] = reply_to(refusal)
+    if refusals:
+        for at, (kind, request) in enumerate(queued.requests):
+            if _publishes(kind):
+                _, channel, message = request
+                refusal = refusals.get((channel, message))
+                if refusal is not None:
+                    replies[at] = reply_to(refusal)
     for at, reply in enumerate(replies):
         if type(reply) is Action:
             replies[at] = budget.charge(await session.execute(reply))

@@ -110,12 +110,19 @@ def _operations(words: Iterator[bytes]) -> Iterator[Operation]:
     overflow = b"wrap"
     for verb in map(bytes.lower, words):
         count = _OPERAND_COUNTS.get(verb)
-        if count is None or len(operands := list(islice(words, count))) < count:
+        if count is None:
             raise CommandError(SYNTAX)
-        if verb != b"overflow":
-            yield Operation(verb, _field(*operands[:2]), 0 if verb == b"get" else integer(operands[2]), overflow)
-        elif (overflow := operands[0].lower()) not in (b"wrap", b"sat", b"fail"):
-            raise CommandError("ERR Invalid OVERFLOW type specified")
+        operands = list(islice(words, count))
+        if len(operands) < count:
+            raise CommandError(SYNTAX)
+        if verb == b"overflow":
+            overflow = operands[0].lower()
+            if overflow not in (b"wrap", b"sat", b"fail"):
+                raise CommandError("ERR Invalid OVERFLOW type specified")
+        else:
+            field = _field(*operands[:2])
+            operand = 0 if verb == b"get" else integer(operands[2])
+            yield Operation(verb, field, operand, overflow)
 
 
 def _field(kind: bytes, offset: bytes) -> Field:
@@ -123,7 +130,9 @@ def _field(kind: bytes, offset: bytes) -> Field:
     width = integer(kind[1:], _BAD_TYPE)
     if not 1 <= width <= _MAX_WIDTHS.get(sign, 0):
         raise CommandError(_BAD_TYPE)
-    return Field(_offset(offset[1:], width) if offset.startswith(b"#") else _offset(offset), width, sign == b"i")
+    # An offset with "#" counts fields instead of bits.
+    offset_bits = _offset(offset[1:], width) if offset.startswith(b"#") else _offset(offset)
+    return Field(offset_bits, width, is_signed=sign == b"i")
 
 
 def _offset(text: bytes, unit_bits: int = 1) -> int:

@@ -61,14 +61,18 @@ def bulks(values: Iterable[Any]) -> list[bytes | None]:
 
 def integer(text: bytes, error: str = NOT_INTEGER) -> int:
     """Return the signed 64-bit integer that `text` spells exactly, or raise `error`."""
-    if _INTEGER.fullmatch(text) and INT_MIN <= (number := int(text)) <= INT_MAX:
-        return number
+    if _INTEGER.fullmatch(text):
+        number = int(text)
+        if INT_MIN <= number <= INT_MAX:
+            return number
     raise CommandError(error)
 
 
 def incremented(value: Any, by: int, error: str = NOT_INTEGER) -> int:
     """Return the sum that `incr(as_integer=True)` would store in place of `value`, or raise the error of Redis."""
-    text = bulk(int(value) if type(value) is float and value.is_integer() else value)
+    if type(value) is float and value.is_integer():
+        value = int(value)
+    text = bulk(value)
     total = integer(text or b"", error) + by
     if not INT_MIN <= total <= INT_MAX:
         raise CommandError("ERR increment or decrement would overflow")
@@ -78,12 +82,17 @@ def incremented(value: Any, by: int, error: str = NOT_INTEGER) -> int:
 def real(text: bytes, error: str = NOT_FLOAT) -> float:
     """Return the number that `text` spells, or raise `error`. It may be infinite, but must not overflow."""
     match = _FLOAT.fullmatch(text)
-    if match:
-        number = float(text)
-        digits = match["digits"]
-        if digits is None or not (isinf(number) or (number == 0 and digits.strip(b"0."))):
-            return number
-    raise CommandError(error)
+    if not match:
+        raise CommandError(error)
+    number = float(text)
+    digits = match["digits"]
+    if digits is None:  # it is spelled as infinity
+        return number
+    if isinf(number):  # it is too large for a float
+        raise CommandError(error)
+    if number == 0 and digits.strip(b"0."):  # it is too close to zero for a float
+        raise CommandError(error)
+    return number
 
 
 def pairs(arguments: Sequence[bytes], command: str) -> list[tuple[Name, Name]]:

@@ -86,7 +86,8 @@ class Sketch:
         is_kept = ((own | _HIGH_BITS) - others) & _HIGH_BITS
         mask = is_kept - (is_kept >> 7)
         self._registers = bytearray((own & mask | others & ~mask).to_bytes(_REGISTERS))
-        self._is_dense |= other._is_dense
+        if other._is_dense:
+            self._is_dense = True
 
     def count(self) -> int:
         """Return the improved estimate of Otmar Ertl (arXiv:1702.01284), which Redis uses too."""
@@ -117,7 +118,8 @@ def with_ranks(text: bytes | None, ranks: Mapping[int, int]) -> bytes | None:
         if _HEADER.size + len(runs) <= _SPARSE_BYTES:
             return None if runs == old else _HEADER.pack(_MAGIC, _SPARSE, _STALE) + runs
     sketch = Sketch(text)
-    return sketch.encode() if sketch.add(ranks) or text is None else None
+    has_changed = sketch.add(ranks)
+    return sketch.encode() if has_changed or text is None else None
 
 
 def _can_edit(text: bytes, ranks: Mapping[int, int]) -> bool:
@@ -164,7 +166,8 @@ def _header_of(text: bytes) -> tuple[int, int]:
     """Return the encoding and the cached count of a string. Raises CommandError."""
     if len(text) >= _HEADER.size:
         magic, encoding, cached = _HEADER.unpack_from(text)
-        if magic == _MAGIC and (encoding == _SPARSE or (encoding == _DENSE and len(text) == _DENSE_BYTES)):
+        is_dense = encoding == _DENSE and len(text) == _DENSE_BYTES
+        if magic == _MAGIC and (is_dense or encoding == _SPARSE):
             return encoding, cached
     raise CommandError("WRONGTYPE Key is not a valid HyperLogLog string value.")
 
@@ -226,10 +229,13 @@ def _sigma(share: float) -> float:
     total = share
     power = share * share
     weight = 1.0
-    while total != (total := total + power * weight):
-        power = power * power
-        weight = 2 * weight
-    return total
+    while True:
+        previous = total
+        total += power * weight
+        if total == previous:  # the further terms are too small to change a float
+            return total
+        power *= power
+        weight *= 2
 
 
 def _tau(share: float) -> float:
@@ -239,7 +245,10 @@ def _tau(share: float) -> float:
     total = 1 - share
     root = sqrt(share)
     weight = 0.5
-    while total != (total := total - (1 - root) ** 2 * weight):
+    while True:
+        previous = total
+        total -= (1 - root) ** 2 * weight
+        if total == previous:  # the further terms are too small to change a float
+            return total / 3
         root = sqrt(root)
-        weight = weight / 2
-    return total / 3
+        weight /= 2

@@ -47,7 +47,8 @@ class Pattern:
                 parts[-1] += _expression(token)
         # The first place at which a part between two stars fits is as good as any later one, so nothing is tried again.
         inner = b"".join(b"(?>.*?%b)" % part for part in parts[1:-1] if part)
-        self._expression = re.compile(parts[0] + inner + (b".*" + parts[-1] if len(parts) > 1 else b""), re.DOTALL)
+        ending = b".*" + parts[-1] if len(parts) > 1 else b""
+        self._expression = re.compile(parts[0] + inner + ending, re.DOTALL)
 
     @property
     def prefix(self) -> bytes:
@@ -56,7 +57,9 @@ class Pattern:
 
     def matches(self, name: bytes) -> bool:
         """Return whether a name matches. As in Redis, several stars do not match the empty name."""
-        return self._expression.fullmatch(name) is not None if name else self.text in (b"", b"*")
+        if not name:
+            return self.text in (b"", b"*")
+        return self._expression.fullmatch(name) is not None
 
     async def select(self, names: Iterable[bytes]) -> list[bytes]:
         """Return the names that match, without holding up other connections."""
@@ -65,7 +68,7 @@ class Pattern:
         for name in names:
             if self.matches(name):
                 found.append(name)
-            steps = steps + (len(name) + 100) * len(self.text)
+            steps += (len(name) + 100) * len(self.text)
             if steps > _STEPS_AT_ONCE:
                 steps = 0
                 await asyncio.sleep(0)

@@ -84,4 +84,8 @@ class QuickRuns:
 
 def may_run_again(error: Exception) -> bool:
     """Return whether a failure has certainly changed nothing, and has not used up the time of the command."""
-    return not isinstance(error, ZkvError) or not (error.outcome_unknown or isinstance(error, TimedOut | Unavailable))
+    if not isinstance(error, ZkvError):
+        return True
+    if error.outcome_unknown:
+        return False
+    return not isinstance(error, TimedOut | Unavailable)

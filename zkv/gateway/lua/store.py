@@ -61,7 +61,8 @@ async def _store(kv: AsyncClient, digest: bytes, source: bytes, limit_bytes: int
     fits = await kv.incr(_TOTAL, size) <= limit_bytes
     is_new = False
     try:
-        is_new = fits and await kv.put((PARTITION, digest.decode()), source, if_absent=True) is not None
+        if fits:
+            is_new = await kv.put((PARTITION, digest.decode()), source, if_absent=True) is not None
     except OutOfMemory:
         await kv.incr(_TOTAL, -size, if_present=True)
         raise
@@ -115,7 +116,8 @@ class ScriptStore:
             is_stored = await self._read(kv, digest) is not None
             if not is_stored:
                 limit_bytes = await _find_limit(kv, account.usage)
-                is_stored = await _store(kv, digest, source, limit_bytes // 2 if is_eval else limit_bytes)
+                usable_bytes = limit_bytes // 2 if is_eval else limit_bytes
+                is_stored = await _store(kv, digest, source, usable_bytes)
                 if not (is_stored or is_eval or self._has_warned):
                     self._has_warned = True
                     _LOG.warning(_FULL, limit_bytes)
@@ -124,9 +126,11 @@ class ScriptStore:
     async def find(self, account: Account, digest: bytes, *, trusts_cache: bool) -> bytes | None:
         """Return the source of a script, or None."""
         cached = self._cached(account, digest)
-        if cached is not None and (not cached.is_stored or (trusts_cache and now_s() < cached.trusted_until_s)):
-            self._caches[account.user].by_digest.move_to_end(digest)
-            return cached.source
+        if cached is not None:
+            is_trusted = trusts_cache and now_s() < cached.trusted_until_s
+            if is_trusted or not cached.is_stored:  # only the cache has a script that is not stored
+                self._caches[account.user].by_digest.move_to_end(digest)
+                return cached.source
         try:
             source = await self._read(account.database().client, digest)
         except AccessDenied:

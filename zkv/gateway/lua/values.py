@@ -10,14 +10,16 @@ from zkv.gateway.resp.replies import NULL_ARRAY, ByProtocol, CommandError, Membe
 
 def to_lua(reply: Reply, protocol: int) -> Any:
     """Return what `redis.call` returns to a script that has chosen this version of RESP."""
-    reply = simplified(reply) if protocol == 2 else reply
+    if protocol == 2:
+        reply = simplified(reply)
     kind = type(reply)
     if kind is bytes or kind is int or kind is bool:
         return reply
     if reply is None or reply is NULL_ARRAY:
         return False if protocol == 2 else None
     if kind is Status or kind is CommandError:
-        return {"ok" if kind is Status else "err": str(reply).encode(errors="surrogateescape")}
+        tag = "ok" if kind is Status else "err"
+        return {tag: str(reply).encode(errors="surrogateescape")}
     if kind is float:
         return {"double": reply}
     if kind is Text:

@@ -56,7 +56,8 @@ class Traffic:
             if call is None:
                 continue
             command, request = call
-            totals = self.commands[name := command.name]
+            name = command.name
+            totals = self.commands[name]
             totals.calls += 1
             if "blocking" not in command.flags:
                 totals.duration_s += each_s
@@ -77,13 +78,13 @@ class Traffic:
     def _count_lookup(self, name: str, request: Request, reply: Reply) -> None:
         if name in _MISSES:
             keys = 1
-            hits = reply != _MISSES[name]
+            hits = 0 if reply == _MISSES[name] else 1
         elif name in _OF_COLLECTION:
             keys = 1
-            hits = bool(reply)
+            hits = 1 if reply else 0
         elif name == "hmget":
             keys = 1
-            hits = reply.count(None) < len(reply)
+            hits = 1 if reply.count(None) < len(reply) else 0
         elif name == "mget":
             keys = len(reply)
             hits = len(reply) - reply.count(None)

@@ -116,8 +116,9 @@ class UsageReader:
         if selected is not None:
             self._selected.add(selected)
         is_away = self._has_failed or now_s() - self._asked_s > limits.USAGE_WAIT_S
+        wait_s = limits.USAGE_AWAY_WAIT_S if is_away else limits.USAGE_WAIT_S
         with suppress(TimeoutError):
-            async with asyncio.timeout(limits.USAGE_AWAY_WAIT_S if is_away else limits.USAGE_WAIT_S):
+            async with asyncio.timeout(wait_s):
                 if self._request is not None:  # it may miss the caller's last write
                     await asyncio.shield(self._request)
                 while True:
@@ -134,7 +135,8 @@ class UsageReader:
             nodes, shard_map = await run_procedure(client, read_usage(client, self._namespaces))
             self._is_counting = any(node.is_counting for node in nodes)
             self._has_failed = False
-            self.memory = _memory_of(nodes) if nodes else self.memory
+            if nodes:
+                self.memory = _memory_of(nodes)
             self._has_census = sum(node.shards for node in nodes) == len(shard_map.shards)
             if self._has_census:
                 self.keyspaces = _keyspaces_of(nodes, shard_map)
@@ -147,7 +149,9 @@ class UsageReader:
             if isinstance(error, AccessDenied):
                 self.memory = self.keyspaces = None
         finally:
-            self._request, self._asked_s, self.answered_s = None, inf, now_s()
+            self._request = None
+            self._asked_s = inf
+            self.answered_s = now_s()
 
     async def _ask_about(self, client: AsyncClient, number: int) -> None:
         try:

@@ -101,7 +101,8 @@ async def _send(stream: Any, entries: list[list[Any]]) -> Refusals:
             if error.outcome_unknown or not isinstance(error, TooLarge | OutOfMemory):
                 break
             if len(batch) == 1:
-                refusals[batch[0][1], batch[0][2]] = error
+                _, channel, message = batch[0]
+                refusals[channel, message] = error
     return refusals
 
 
@@ -109,4 +110,8 @@ def _batches(entries: list[list[Any]]) -> Iterator[list[list[Any]]]:
     """Group adjacent small messages. A large one is sent alone, so that its refusal concerns no other."""
     for is_large, group in groupby(entries, lambda entry: len(entry[2]) > _BATCHED_BYTES):
         batch = list(group)
-        yield from ([entry] for entry in batch) if is_large else [batch]
+        if is_large:
+            for entry in batch:
+                yield [entry]
+        else:
+            yield batch

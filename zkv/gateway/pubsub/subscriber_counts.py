@@ -51,7 +51,8 @@ class SubscriberCounts:
 
     def set(self, letter: bytes, name: bytes, count: int) -> None:
         """Change a count. It is stored in the background."""
-        self._counts[field := _field(letter, name)] = count
+        field = _field(letter, name)
+        self._counts[field] = count
         if not count:
             del self._counts[field]
         self._changed.add(field)
@@ -88,7 +89,8 @@ class SubscriberCounts:
             self._has_changes.clear()
             changed = self._changed
             self._changed = set()
-            self._write_in_progress, self._next_write = self._next_write, asyncio.Event()
+            self._write_in_progress = self._next_write
+            self._next_write = asyncio.Event()
             try:
                 await self._write_with_any_account(changed)
                 was_failing = False
@@ -97,7 +99,8 @@ class SubscriberCounts:
                     _LOG.warning("other gateways cannot count the subscribers of this one: %s", error)
                 was_failing = True
                 # The other counts stay in the hash, unless there is too much to write again.
-                self._is_stored &= len(self._changed) + len(changed) <= limits.SUBSCRIPTIONS
+                if len(self._changed) + len(changed) > limits.SUBSCRIPTIONS:
+                    self._is_stored = False
                 if self._is_stored:
                     self._changed |= changed
             finally:

@@ -101,7 +101,7 @@ class _Subscriber:
         self.session = session
         self.feed = feed
         self.on_end = on_end
-        self.user = session.account and session.account.user
+        self.user = session.account.user if session.account else None
         self.names: dict[Kind, dict[bytes, None]] = {kind: {} for kind in KINDS}
         self.held: list[Push] | None = None
         """While a change is being shared, its acknowledgements and the messages that must not overtake them."""
@@ -176,9 +176,10 @@ class Subscriptions:
         session.peer.begin_change(kind, names)
         self._check_room(session, kind, names)
         patterns = {}
-        for name in dict.fromkeys(names) if kind == PATTERN else ():
-            patterns[name] = self._patterns.get(name) or Pattern(name)
-            await asyncio.sleep(0)  # compiling is slow
+        if kind == PATTERN:
+            for name in dict.fromkeys(names):
+                patterns[name] = self._patterns.get(name) or Pattern(name)
+                await asyncio.sleep(0)  # compiling is slow
         async with self._caught_up(session) as feed:
             self._check_room(session, kind, names)
             subscriber = self._subscribers.get(session) or self._admit(session, feed)
@@ -302,9 +303,10 @@ class Subscriptions:
         feed = None
         try:
             async with asyncio.timeout(account.database().client.timeout_s):
-                follower = None if account in self._feeds else await stream.follow()
-                if follower is not None and account not in self._feeds:
-                    self._feeds[account] = _Feed(follower, self._deliver, self._disconnect)
+                if account not in self._feeds:
+                    follower = await stream.follow()
+                    if account not in self._feeds:  # another connection may have made the feed meanwhile
+                        self._feeds[account] = _Feed(follower, self._deliver, self._disconnect)
                 feed = self._feeds[account]
                 feed.users += 1
                 await feed.catch_up(stream)
@@ -336,13 +338,16 @@ class Subscriptions:
         audience = self._audiences[kind].get(channel)
         if audience:
             yield [kind.letter + b"message", channel], audience
-        for pattern in chain.from_iterable(self._by_prefix.matches(channel) if kind == CHANNEL else ()):
+        if kind != CHANNEL:  # patterns do not apply to shard channels
+            return
+        for pattern in chain.from_iterable(self._by_prefix.matches(channel)):
             if pattern.matches(channel):
                 yield [b"pmessage", pattern.text, channel], self._audiences[PATTERN][pattern.text]
 
     def _deliver(self, feed: _Feed, value: Any) -> None:
         is_sharded, channel, message = value
-        for beginning, audience in self._deliveries(SHARD_CHANNEL if is_sharded else CHANNEL, channel):
+        kind = SHARD_CHANNEL if is_sharded else CHANNEL
+        for beginning, audience in self._deliveries(kind, channel):
             push = Push([*beginning, message])
             for subscriber in audience.by_feed.get(feed, ()):
                 subscriber.send(push)

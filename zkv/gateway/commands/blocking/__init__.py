@@ -27,7 +27,9 @@ def _key_and_item(key: bytes, items: list[Any]) -> list[Any]:
 
 
 def _pop_one(session: Session, arguments: Sequence[bytes], pop: Pop) -> Plan:
-    return blocking_pop(session, list(dict.fromkeys(all_stored(arguments[:-1]))), pop, _wait_s(arguments[-1]))
+    *names, timeout = arguments
+    keys = list(dict.fromkeys(all_stored(names)))
+    return blocking_pop(session, keys, pop, _wait_s(timeout))
 
 
 @command("blpop", "write", "blocking", "noscript", keys=(1, -2, 1))

@@ -45,8 +45,10 @@ class Items:
         """Do what `Source.count` describes."""
         collection = getattr(self.client, self.kind)(self.key)
         try:
-            if counts_all and (length := await collection.length()):
-                return int(length)
+            if counts_all:
+                length = await collection.length()
+                if length:
+                    return int(length)
             await self.client.wait_any([collection])
         except WrongType:
             await self.client.wait_for_change(self.key, timeout_s=1.0)  # it may have changed since the failure
@@ -94,7 +96,9 @@ class Waiter:
     def leave(self) -> None:
         """Leave all lines."""
         self.tried.set_result(None)
-        for source in self._sources if self._has_joined else ():
+        if not self._has_joined:
+            return
+        for source in self._sources:
             del _LINES[source].waiters[self]
             if not _LINES[source].waiters:
                 _LINES.pop(source).task.cancel()
@@ -121,8 +125,11 @@ class _Line:
 
     def _next_together(self, items: float) -> int:
         """Return how many waiters to wake: the first, and those after it for which there are enough items."""
+        if not items:
+            return 0
         totals = accumulate(waiter.takes for waiter in islice(self.waiters, _AT_ONCE))
-        return max(1, sum(total <= items for total in totals)) if items else 0
+        satisfied = [total for total in totals if total <= items]
+        return max(1, len(satisfied))
 
     async def _wake(self, number: int, error: ZkvError | None) -> None:
         waiters = list(islice(self.waiters, number))

@@ -178,12 +178,16 @@ async def serve_in_turn(
         while not session.peer.ended.done():
             if is_due:
                 reply = await attempt()
-                if _is_final(reply) or (now_s() >= until_s and not session.peer.ended.done()):
+                if _is_final(reply):
+                    return reply
+                if now_s() >= until_s and not session.peer.ended.done():
                     return reply
                 waiter.wait_in_line()
             await sleep(session, waiter.woken, until_s)
-            if waiter.woken.done() and (error := waiter.woken.result()) is not None:
-                raise error
+            if waiter.woken.done():
+                error = waiter.woken.result()
+                if error is not None:
+                    raise error
             is_due = True
         return abandon(session)
     finally:

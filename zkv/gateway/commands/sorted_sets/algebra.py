@@ -60,7 +60,7 @@ def _parse(words: Sequence[bytes], inputs: int, allowed: Sequence[bytes]) -> _Op
         word = words[at].lower()
         length = {b"weights": inputs, b"withscores": 0}.get(word, 1)
         values = words[at + 1 : at + 1 + length]
-        at = at + 1 + length
+        at += 1 + length
         if word not in allowed or len(values) < length:
             raise CommandError(SYNTAX)
         if word == b"weights":
@@ -102,7 +102,8 @@ async def _read(tx: AsyncTransaction, source: _Input) -> _Scores:
 
 async def _look_up(tx: AsyncTransaction, source: _Input, wanted: Collection[Any]) -> _Scores:
     """Return the scores of the `wanted` members that an input has. Others are included if reading all is cheaper."""
-    if source.length <= len(wanted) * (_LOOKUP_COST if source.has_scores else 1):
+    lookup_cost = _LOOKUP_COST if source.has_scores else 1
+    if source.length <= len(wanted) * lookup_cost:
         return await _read(tx, source)
     members = list(wanted)
     if not source.has_scores:
@@ -191,7 +192,8 @@ def _plan(
         return await algebra(tx, inputs, _AGGREGATES[options.aggregate]), options
 
     async def compute(tx: AsyncTransaction) -> list[Any]:
-        return list((await combine(tx))[0].items())
+        result, _ = await combine(tx)
+        return list(result.items())
 
     async def body(tx: AsyncTransaction) -> Reply:
         result, options = await combine(tx)
@@ -200,11 +202,9 @@ def _plan(
         items = sorted(result.items(), key=lambda item: (item[1], text_of(item[0])))
         return scored(items) if options.with_scores else [text_of(member) for member, _ in items]
 
-    return (
-        TransactionCommand(keys, body)
-        if destination is None
-        else stored_in(stored(destination), "sorted set", keys, compute)
-    )
+    if destination is None:
+        return TransactionCommand(keys, body)
+    return stored_in(stored(destination), "sorted set", keys, compute)
 
 
 @command("zunion", keys=NO_KEYS)

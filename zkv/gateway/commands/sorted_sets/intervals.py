@@ -33,13 +33,14 @@ def by_score(low: bytes, high: bytes) -> Interval:
 def _score_bound(bound: bytes) -> _Bound:
     """Like Redis, accept leading spaces, and take an empty number for 0."""
     number = bound.removeprefix(b"(")
-    return real(number.lstrip(), "ERR min or max is not a float") if number else 0.0, bound.startswith(b"(")
+    score = real(number.lstrip(), "ERR min or max is not a float") if number else 0.0
+    return score, bound.startswith(b"(")
 
 
 def by_name(low: bytes, high: bytes) -> list[Interval]:
     """Return the intervals of the bytes members and of the str members between two bounds such as `[a` and `+`."""
-    (binary_low, text_low) = _name_bounds(low, False)
-    (binary_high, text_high) = _name_bounds(high, True)
+    binary_low, text_low = _name_bounds(low, is_high=False)
+    binary_high, text_high = _name_bounds(high, is_high=True)
     return [_interval(binary_low, binary_high), _interval(text_low, text_high)]
 
 
@@ -69,5 +70,6 @@ def _text_above(prefix: str, rest: bytes) -> str | float:
         prefix = prefix.rstrip(_character(_CHARACTERS[-1]))
         if not prefix:
             return _AFTER_TEXT
-        prefix, rest = prefix[:-1], prefix[-1].encode()
+        rest = prefix[-1].encode()
+        prefix = prefix[:-1]
     return prefix + _character(bisect_right(_CHARACTERS, rest, key=lambda index: _character(index).encode()))

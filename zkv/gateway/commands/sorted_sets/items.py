@@ -64,15 +64,18 @@ def zincrby(session: Session, key: bytes, increment: bytes, member: bytes) -> Pl
 def _increment(key: Name, member: Name, by: float, conditions: set[bytes]) -> Plan:
     async def body(tx: AsyncTransaction) -> Reply:
         before = _score(await tx.sorted_set(key).score(member))
-        if (b"xx" if before is None else b"nx") in conditions:
+        if b"xx" in conditions and before is None:
+            return None
+        if b"nx" in conditions and before is not None:
             return None
         total = (before or 0.0) + by
         if isnan(total):
             raise CommandError("ERR resulting score is not a number (NaN)")
-        if before is not None and (
-            (b"gt" in conditions and total <= before) or (b"lt" in conditions and total >= before)
-        ):
-            return None
+        if before is not None:
+            if b"gt" in conditions and total <= before:
+                return None
+            if b"lt" in conditions and total >= before:
+                return None
         await tx.sorted_set(key).add(member, total)
         return total
 
@@ -142,8 +145,9 @@ def zrandmember(session: Session, key: bytes, *arguments: bytes) -> Plan:
 def _pop(session: Session, key: Name, count: int | None, lowest: bool) -> Plan:
     if count == 0:
         return KeyCommand(key, lambda kv: kv.sorted_set(key).length(), lambda _: [], is_direct=True, writes=False)
-    reply = (lambda _, pairs: pairs[0]) if count is None else (lambda _, pairs: Pairs(pairs))
-    return SortedPop(session.database, lowest, count or 1, reply, []).plan(key)
+    if count is None:
+        return SortedPop(session.database, lowest, 1, lambda _, pairs: pairs[0], []).plan(key)
+    return SortedPop(session.database, lowest, count, lambda _, pairs: Pairs(pairs), []).plan(key)
 
 
 @command("zpopmin", "write")

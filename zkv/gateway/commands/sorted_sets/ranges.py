@@ -72,7 +72,7 @@ class _Query:
             return [lambda kv: kv.sorted_set(key).range_by_score(**options)]
 
         def read(interval: Interval) -> _Read:
-            most = limit and self.offset + limit  # only the merged items tell which of them the offset skips
+            most = self.offset + limit if limit else limit  # only the merged items tell which of them the offset skips
             return lambda kv: kv.sorted_set(key).range_by_member(**interval, reverse=reverse, limit=most)
 
         return list(map(read, by_name(low, high)))

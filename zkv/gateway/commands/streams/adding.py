@@ -70,29 +70,32 @@ class _Options:
             if word in (b"maxlen", b"minid") and more:
                 at += 1 + self._parse_threshold(word, more)
             elif word == b"limit" and more:
-                at = at + 2
+                at += 2
                 self.limit = integer(more[0])
                 if self.limit < 0:
                     raise CommandError("ERR The LIMIT argument must be >= 0.")
             elif word == b"nomkstream" and adds:
-                at = at + 1
+                at += 1
                 self.creates = False
             else:
                 break
         return words[at:]
 
     def _parse_threshold(self, word: bytes, more: Sequence[bytes]) -> int:
+        """Take the threshold that follows MAXLEN or MINID, and return its number of words."""
         if self.trims:
             raise CommandError(f"{SYNTAX}, MAXLEN and MINID options at the same time are not compatible")
         has_sign = len(more) > 1 and more[0] in (b"~", b"=")
         self.is_approximate = has_sign and more[0] == b"~"
+        threshold = more[1] if has_sign else more[0]
         if word == b"minid":
-            self.minid = id_text(parsed_id(more[has_sign]))
-        elif (maxlen := integer(more[has_sign])) < 0:
-            raise CommandError("ERR The MAXLEN argument must be >= 0.")
+            self.minid = id_text(parsed_id(threshold))
         else:
+            maxlen = integer(threshold)
+            if maxlen < 0:
+                raise CommandError("ERR The MAXLEN argument must be >= 0.")
             self.maxlen = maxlen
-        return 1 + has_sign
+        return 2 if has_sign else 1
 
     def check(self, *, adds: bool) -> None:
         if self.limit and not self.trims:
@@ -167,7 +170,8 @@ def xadd(session: Session, key: bytes, first: bytes, second: bytes, third: bytes
         if not options.creates and await tx.kind(name) is None:
             return None
         last = int.from_bytes(end.last if allowed is None else own_last(end))
-        await stream.add(value, id=(chosen := id_text(_next_id(last, allowed))))
+        chosen = id_text(_next_id(last, allowed))
+        await stream.add(value, id=chosen)
         return announce(chosen)
 
     async def run(tx: AsyncTransaction) -> Reply:
@@ -184,12 +188,17 @@ def xadd(session: Session, key: bytes, first: bytes, second: bytes, third: bytes
         return added
 
     # `add` itself trims only a page, which is enough for an approximate length.
-    is_simple = not options.trims or (options.is_approximate and options.minid is None and options.limit is None)
-    if allowed is None and options.creates and is_simple and all(dollar.next_command for dollar in dollars):
+    is_approximate_length = options.is_approximate and options.minid is None and options.limit is None
+    is_simple = not options.trims or is_approximate_length
+    fits_one_call = allowed is None and options.creates and is_simple
+    # A reader that is within an XREAD must be told the id before the commit (see `dollars`).
+    if fits_one_call and all(dollar.next_command for dollar in dollars):
         maxlen = options.maxlen
         return KeyCommand(name, lambda kv: kv.stream(name, maxlen).add(value), announce, is_direct=True, body=run)
     plan = TransactionCommand([name], run)
-    return splittable(plan, in_steps, partial(options.backlog, name)) if options.may_be_long else plan
+    if options.may_be_long:
+        return splittable(plan, in_steps, partial(options.backlog, name))
+    return plan
 
 
 @command("xtrim", "write")
@@ -246,8 +255,10 @@ def xsetid(session: Session, key: bytes, last: bytes, *options: bytes) -> Plan:
             added = integer(options[at + 1])
             if added < 0:
                 raise CommandError("ERR entries_added must be positive")
-        elif (max_deleted := packed_id(options[at + 1])) > last_id:
-            raise CommandError("ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id")
+        else:
+            max_deleted = packed_id(options[at + 1])
+            if max_deleted > last_id:
+                raise CommandError("ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id")
 
     def convert(obstacle: str) -> Reply:
         return CommandError(_XSETID_ERRORS[obstacle]) if obstacle else OK

@@ -66,8 +66,10 @@ class _NewEntries:
 
     async def count(self, *, counts_all: bool) -> float:
         """Do what `Source.count` describes."""
-        if counts_all and (lag := await self.lag()):
-            return lag
+        if counts_all:
+            lag = await self.lag()
+            if lag:
+                return lag
         return any(await wait_in_task(self.client, [Item(checked_key(self.key), self.group, only_new=True)]))
 
 
@@ -119,8 +121,15 @@ class _GroupRead:
         return paged(self._keys[at], deliver, self._missing(at), is_direct=self._count == 1)
 
     def _deliver(self, key: bytes, after: bytes, verbs: Verbs) -> Procedure[Reply]:
-        entries = yield from self._read_new(verbs) if after == _NEW else self._read_history(verbs, after)
-        return None if entries is None else by_stream([(key, entries)] if entries or after != _NEW else [])
+        if after == _NEW:
+            entries = yield from self._read_new(verbs)
+        else:
+            entries = yield from self._read_history(verbs, after)
+        if entries is None:  # the group is missing
+            return None
+        if after == _NEW and not entries:  # only a read of the history lists a stream without entries
+            return by_stream([])
+        return by_stream([(key, entries)])
 
     def _read_new(self, verbs: Verbs) -> Procedure[list[Reply] | None]:
         """Return new entries, or None if the group is missing. Those that a reply cannot hold stay for the next."""
@@ -131,7 +140,8 @@ class _GroupRead:
             try:
                 result = yield from verbs.call("consumer.read", *call, is_separate=True)
             except ZkvError as error:
-                if error.outcome_unknown or not (entries and verbs.takes_steps):
+                has_delivered = bool(entries) and verbs.takes_steps
+                if error.outcome_unknown or not has_delivered:
                     raise
                 break  # an error would hide the entries of the earlier steps
             if result is None:
@@ -207,7 +217,8 @@ class _GroupRead:
             reply = await database.execute(self.plan() if at is None else self._call(at))
             if is_blocked and (is_wrong_type(reply) or _is_missing(reply)):
                 return await self._unblocked(database, self._keys if at is None else [self._keys[at]])
-            is_blocked |= reply is NULL_ARRAY
+            if reply is NULL_ARRAY:
+                is_blocked = True
             return reply
 
         async def must_fail() -> bool:

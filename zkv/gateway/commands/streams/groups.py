@@ -52,10 +52,11 @@ def _options(subcommand: str, words: Sequence[bytes]) -> tuple[int, bool]:
     makes_stream = False
     while at < len(words):
         if words[at].lower() == b"mkstream" and subcommand == "CREATE":
-            at = at + 1
+            at += 1
             makes_stream = True
         elif words[at].lower() == b"entriesread" and at + 1 < len(words):
-            at, entries_read = at + 2, integer(words[at + 1])
+            entries_read = integer(words[at + 1])
+            at += 2
             if entries_read < -1:
                 raise CommandError("ERR value for ENTRIESREAD must be positive or -1")
         else:
@@ -90,7 +91,7 @@ def xgroup_create(session: Session, key: bytes, group: bytes, after: bytes, *opt
 def xgroup_setid(session: Session, key: bytes, group: bytes, after: bytes, *options: bytes) -> Plan:
     name = stored(key)
     missing = no_group(key, checked_name(group))
-    (entries_read, _) = _options("SETID", options)
+    entries_read, _ = _options("SETID", options)
     try:
         if len(options) > 2:
             raise bad_subcommand("XGROUP", "SETID")
@@ -119,9 +120,12 @@ def xgroup_delconsumer(session: Session, key: bytes, group: bytes, consumer: byt
     def delete(verbs: Verbs) -> Procedure[int | None]:
         total = None
         has_more = True
-        while has_more and (result := (yield from verbs.call("consumer.delete", *names))):
-            total = (total or 0) + result[0]
-            has_more = result[1]
+        while has_more:
+            result = yield from verbs.call("consumer.delete", *names)
+            if not result:  # the group is missing
+                break
+            count, has_more = result
+            total = (total or 0) + count
         return total
 
     return _on_stream(paged(stored(key), delete, no_group(key, group)))

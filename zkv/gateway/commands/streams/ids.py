@@ -34,9 +34,13 @@ def interval_bound(text: bytes, *, is_start: bool) -> int:
     """Return the first or the last id of an interval."""
     if text in (b"-", b"+"):
         return 0 if text == b"-" else LAST_ID
-    bound = parsed_id(text.removeprefix(b"("), 0 if is_start else PART - 1)
-    if text.startswith(b"(") and not 0 <= (bound := bound + (1 if is_start else -1)) <= LAST_ID:
-        raise CommandError(f"ERR invalid {'start' if is_start else 'end'} ID for the interval")
+    default_sequence = 0 if is_start else PART - 1
+    bound = parsed_id(text.removeprefix(b"("), default_sequence)
+    if text.startswith(b"("):  # the id itself is excluded
+        bound += 1 if is_start else -1
+        if not 0 <= bound <= LAST_ID:
+            side = "start" if is_start else "end"
+            raise CommandError(f"ERR invalid {side} ID for the interval")
     return bound
 
 

@@ -46,11 +46,15 @@ HELP
 def _all_groups(verbs: Verbs) -> Procedure[list[GroupCounts] | None]:
     """Return the counts of all groups, or None if the stream is missing."""
     groups: list[GroupCounts] = []
-    while result := (yield from verbs.call("group.page", groups[-1].name + b"\0" if groups else b"")):
-        groups += map(GroupCounts._make, result[0])
-        if not result[1]:
+    while True:
+        start = groups[-1].name + b"\0" if groups else b""
+        result = yield from verbs.call("group.page", start)
+        if not result:
+            return None
+        rows, has_more = result
+        groups += map(GroupCounts._make, rows)
+        if not has_more:
             return groups
-    return None
 
 
 def _progress(group: GroupCounts) -> dict[bytes, Reply]:
@@ -131,7 +135,8 @@ def _full(verbs: Verbs, count: int) -> Procedure[Reply]:
     while has_more and len(entries) < count:
         page = StreamPage(*(yield from verbs.call("stream.read", after, None, count - len(entries), False)))
         entries += verbs.entries(page.ids, page.values)
-        after = page.ids[-1] if page.ids else after
+        if page.ids:
+            after = page.ids[-1]
         has_more = page.has_more
         now_ms = page.now_ms
     groups = []
@@ -142,11 +147,12 @@ def _full(verbs: Verbs, count: int) -> Procedure[Reply]:
 
 def _full_group(verbs: Verbs, group: GroupCounts, count: int, now_ms: int) -> Procedure[Reply]:
     def pending(consumer: bytes | None, number: int) -> Procedure[list[Any]]:
-        rows = (yield from pending_rows(verbs, group.name, consumer, (ZERO_ID, MAX_ID), count)) if number else None
-        return [
-            [entry_id, *([holder] if consumer is None else []), now_ms - idle_ms, tries]
-            for entry_id, holder, idle_ms, tries in rows or ()
-        ]
+        if not number:
+            return []
+        rows = yield from pending_rows(verbs, group.name, consumer, (ZERO_ID, MAX_ID), count)
+        if consumer is None:  # only the list of the whole group names the holders
+            return [[entry_id, holder, now_ms - idle_ms, tries] for entry_id, holder, idle_ms, tries in rows or ()]
+        return [[entry_id, now_ms - idle_ms, tries] for entry_id, _, idle_ms, tries in rows or ()]
 
     page = yield from all_consumers(verbs, group.name)
     consumers = []
@@ -168,7 +174,9 @@ def _full_count(options: Sequence[bytes]) -> int:
     if (words, len(options)) not in (([b"full"], 1), ([b"full", b"count"], 3)):
         raise bad_subcommand("XINFO", "STREAM")
     count = integer(options[2]) if options[2:] else _FULL_COUNT
-    return _FULL_COUNT if count < 0 else count or UNLIMITED
+    if count < 0:
+        return _FULL_COUNT
+    return count or UNLIMITED
 
 
 @command("xinfo|stream", keys=SUBCOMMAND_KEY)

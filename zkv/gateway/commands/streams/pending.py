@@ -50,11 +50,15 @@ def xack(session: Session, key: bytes, group: bytes, first: bytes, *more: bytes)
 def all_consumers(verbs: Verbs, group: bytes) -> Procedure[ConsumerPage | None]:
     """Return one page with all consumers of a group, or None if the group is missing."""
     rows: list[Sequence[Any]] = []
-    while result := (yield from verbs.call("consumer.page", group, rows[-1][0] + b"\0" if rows else b"")):
-        rows += (page := ConsumerPage(*result)).consumers
+    while True:
+        start = rows[-1][0] + b"\0" if rows else b""  # just above the name of the last consumer
+        result = yield from verbs.call("consumer.page", group, start)
+        if not result:
+            return None
+        page = ConsumerPage(*result)
+        rows += page.consumers
         if not page.has_more:
             return page._replace(consumers=rows)
-    return None
 
 
 def pending_rows(
@@ -62,7 +66,7 @@ def pending_rows(
 ) -> Procedure[list[Reply] | None]:
     """Return [id, consumer, idle time, deliveries] for the first pending entries, or None if the group is missing."""
     rows = list[Reply]()
-    (low, last) = bounds
+    low, last = bounds
     while result := (yield from verbs.call("consumer.pending", group, consumer, low, last, count, min_idle_ms)):
         page, low = result
         rows += verbs.budget.charge([[shown_id(entry_id), *rest] for entry_id, *rest in page])
@@ -130,17 +134,22 @@ def _claim_arguments(words: Sequence[bytes]) -> tuple[list[bytes], _ClaimOptions
             options = options._replace(is_forced=True)
         elif option == b"JUSTID":
             options = options._replace(wants_ids=True)
-        elif option not in (b"IDLE", b"TIME", b"RETRYCOUNT", b"LASTID") or (value := next(rest, None)) is None:
-            raise CommandError(f"ERR Unrecognized XCLAIM option '{quoted(word)}'")
-        elif option == b"LASTID":
-            options = options._replace(position=packed_id(value))
         else:
-            number = integer(value, f"ERR Invalid {option.decode()} option argument for XCLAIM")
-            if option == b"RETRYCOUNT":
-                options = options._replace(tries=number if number >= 0 else None)
-            else:
-                options = options._replace(idle_ms=number, time_ms=number if option == b"TIME" else None)
+            options = _with_valued_option(options, word, next(rest, None))
     return ids, options
+
+
+def _with_valued_option(options: _ClaimOptions, word: bytes, value: bytes | None) -> _ClaimOptions:
+    """Add an option of XCLAIM that takes a value. `value` is None at the end of the request."""
+    option = word.upper()
+    if option not in (b"IDLE", b"TIME", b"RETRYCOUNT", b"LASTID") or value is None:
+        raise CommandError(f"ERR Unrecognized XCLAIM option '{quoted(word)}'")
+    if option == b"LASTID":
+        return options._replace(position=packed_id(value))
+    number = integer(value, f"ERR Invalid {option.decode()} option argument for XCLAIM")
+    if option == b"RETRYCOUNT":
+        return options._replace(tries=number if number >= 0 else None)
+    return options._replace(idle_ms=number, time_ms=number if option == b"TIME" else None)
 
 
 def _claimed(verbs: Verbs, ids: Sequence[bytes], values: Sequence[Any], *, wants_ids: bool) -> list[Reply]:
@@ -183,9 +192,12 @@ def _sweep_options(words: Sequence[bytes]) -> tuple[int, bool]:
     for word in map(bytes.lower, rest):
         if word == b"justid":
             wants_ids = True
-        elif word != b"count" or (value := next(rest, None)) is None:
+            continue
+        value = next(rest, None)
+        if word != b"count" or value is None:
             raise CommandError(SYNTAX)
-        elif not 0 < (count := integer(value, "ERR COUNT must be > 0")) <= _MAX_SWEPT:
+        count = integer(value, "ERR COUNT must be > 0")
+        if not 0 < count <= _MAX_SWEPT:
             raise CommandError("ERR COUNT must be > 0")
     return count, wants_ids
 
@@ -196,7 +208,7 @@ def xautoclaim(
 ) -> Plan:
     min_idle_ms = max(0, integer(idle, "ERR Invalid min-idle-time argument for XAUTOCLAIM"))
     first = packed(interval_bound(start, is_start=True))
-    (count, wants_ids) = _sweep_options(options)
+    count, wants_ids = _sweep_options(options)
     names = checked_name(group), checked_consumer(consumer)
 
     def sweep(verbs: Verbs) -> Procedure[Reply]:
@@ -211,9 +223,10 @@ def xautoclaim(
             ids, values, gone, cursor, examined = result
             claimed += _claimed(verbs, ids, values, wants_ids=wants_ids)
             dropped += _claimed(verbs, gone, (), wants_ids=True)
-            most = most - len(ids) - len(gone)
-            attempts = attempts - examined
-            if cursor == ZERO_ID or not most or not attempts or verbs.budget.spent >= limits.POPPED_BYTES:
+            most -= len(ids) + len(gone)
+            attempts -= examined
+            is_complete = cursor == ZERO_ID or not most or not attempts
+            if is_complete or verbs.budget.spent >= limits.POPPED_BYTES:
                 return [shown_id(cursor), claimed, dropped]
         return None
 

@@ -43,25 +43,32 @@ def read_arguments(words: Sequence[bytes], *, has_group: bool) -> ReadArguments:
     """Parse the arguments of XREAD or XREADGROUP."""
     at = 0
     arguments = ReadArguments()
-    while (word := b"".join(words[at : at + 1]).lower()) != b"streams" or at + 1 == len(words):
-        if word == b"noack" or (word == b"group" and at + 2 < len(words)):
+    while True:
+        word = words[at].lower() if at < len(words) else b""
+        if word == b"streams" and at + 1 < len(words):
+            break
+        has_names = word == b"group" and at + 2 < len(words)
+        if word == b"noack" or has_names:
             if not has_group:
                 raise CommandError(
                     f"ERR The {word.decode().upper()} option is only supported by XREADGROUP. You called XREAD instead."
                 )
             if word == b"noack":
-                at = at + 1
+                at += 1
                 arguments.needs_no_ack = True
             else:
-                at, arguments.names = at + 3, words[at + 1 : at + 3]
+                arguments.names = words[at + 1 : at + 3]
+                at += 3
         elif word not in (b"block", b"count") or at + 1 == len(words):
             raise CommandError(SYNTAX)
         elif word == b"block":
             timeout_ms = integer(words[at + 1], "ERR timeout is not an integer or out of range")
-            at = at + 2
+            at += 2
             arguments.wait_s = checked_wait_s(timeout_ms)
         else:
-            at, arguments.count = at + 2, max(0, integer(words[at + 1])) or None
+            count = integer(words[at + 1])
+            arguments.count = count if count > 0 else None
+            at += 2
     rest = words[at + 1 :]
     number, is_odd = divmod(len(rest), 2)
     if is_odd:
@@ -94,8 +101,10 @@ class _Read:
         calls = [self._call(at, key) for at, key in enumerate(self._keys)]
         if len(calls) > 1:
             return KeyCommands(calls, self._combine)
-        convert, calls[0].convert = calls[0].convert, lambda result: self._combine([convert(result)])
-        return calls[0]
+        (call,) = calls
+        convert = call.convert
+        call.convert = lambda result: self._combine([convert(result)])
+        return call
 
     def _call(self, at: int, key: Name) -> KeyCommand:
         def note_end(end: StreamPage) -> Reply:
@@ -166,7 +175,9 @@ class _Read:
     async def _follow(self, session: Session, until_s: float, *, is_due: bool) -> Reply:
         """Wait and read in turn, but read first if that `is_due`. The reply at the timeout is that of a last read."""
         while not session.peer.ended.done():
-            outcome = await session.database.execute(self.plan()) if is_due else NULL_ARRAY
+            outcome: Reply = NULL_ARRAY
+            if is_due:
+                outcome = await session.database.execute(self.plan())
             if outcome is NULL_ARRAY or self._is_ignored(outcome):
                 outcome = NULL_ARRAY
                 self._is_blocked = True
@@ -176,7 +187,10 @@ class _Read:
             if now_s() >= until_s:
                 return outcome
             client = session.database.client
-            waiting = asyncio.create_task(self._wait(client) if outcome is NULL_ARRAY else asyncio.sleep(RETRY_S))
+            if outcome is NULL_ARRAY:
+                waiting = asyncio.create_task(self._wait(client))
+            else:  # the read has failed because of an outage
+                waiting = asyncio.create_task(asyncio.sleep(RETRY_S))
             try:
                 await sleep(session, waiting, until_s)
                 if waiting.done():
