@@ -52,10 +52,12 @@ class Autoscaler:
         nodes = int(reply["figures"].get("nodes", 0))
         advice = str(reply["advice"])
         why = str(reply["reason"])
+        would_exceed_maximum = advice == "add" and nodes >= bounds.high
+        would_undercut_minimum = advice == "drain" and nodes <= bounds.low
         if 0 < nodes < bounds.low:
             advice = "add"
             why = f"there are fewer than {bounds.low} nodes"
-        elif (advice == "add" and nodes >= bounds.high) or (advice == "drain" and nodes <= bounds.low):
+        elif would_exceed_maximum or would_undercut_minimum:
             advice = "none"
         # A gap in the replies restarts the hold time, because the advice may have changed during the gap.
         is_continuous = now_s - self._last_reply_s <= 3 * self.interval_s
@@ -63,7 +65,11 @@ class Autoscaler:
         if advice != self._advice or not is_continuous:
             self._advice = advice
             self._since_s = now_s
-        if advice == "none" or now_s < self._cooldown_until_s or now_s - self._since_s < bounds.hold_s:
+        if advice == "none":
+            return None
+        if now_s < self._cooldown_until_s:
+            return None
+        if now_s - self._since_s < bounds.hold_s:  # the advice has not persisted long enough
             return None
         self._cooldown_until_s = now_s + bounds.cooldown_s
         self._advice = "none"

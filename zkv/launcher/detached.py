@@ -128,11 +128,15 @@ def _read_reply(
     except BrokenPipeError:
         return None
     # Replaying stored data can take any time, even with a timeout. The launcher always replies eventually.
-    limit_s = None if spec.start_timeout_s is None or spec.data_dir else spec.start_timeout_s + _REPLY_GRACE_S
+    limit_s = None
+    if spec.start_timeout_s is not None and not spec.data_dir:
+        limit_s = spec.start_timeout_s + _REPLY_GRACE_S
     with selectors.DefaultSelector() as selector:  # select() fails for descriptors above 1023
         selector.register(process.stdout, selectors.EVENT_READ)
         readable = selector.select(limit_s)
-    for line in process.stdout if readable else ():
+    if not readable:
+        return None
+    for line in process.stdout:
         reply: dict[str, Any] = json.loads(line)
         if "says" in reply:
             announce(reply["says"])

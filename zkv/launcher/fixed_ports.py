@@ -24,7 +24,8 @@ def check_ports(ports: FixedPorts) -> None:
     """Raise SettingError if a range is invalid, or if two options name the same port."""
     owners: dict[int, str] = {}
     for name, given in ports.items():
-        for port in ports_in(given) if isinstance(given, str) else (given,):
+        numbers = ports_in(given) if isinstance(given, str) else (given,)
+        for port in numbers:
             if owners.setdefault(port, name) != name:
                 raise SettingError(f"{_flag(owners[port])} and {_flag(name)} both use port {port}: change one of them")
 

@@ -388,7 +388,8 @@ class LocalCluster:
 
         Raises UsageError or LaunchError, and with `wait` also TimedOut or ManagerUnreachable.
         """
-        if (count is not None and (type(count) is not int or count < 1)) or not isinstance(zone, str):
+        is_count_valid = count is None or (type(count) is int and count >= 1)
+        if not is_count_valid or not isinstance(zone, str):
             raise UsageError(f"add needs a count of at least 1 and a zone name, not {count!r} and {zone!r}")
         timeout_s = seconds(timeout_s)
         limit = None if memory_limit is None else as_bytes(memory_limit)
@@ -415,11 +416,13 @@ class LocalCluster:
         self._disturbed = True
         with self._admin() as link, progress_bar(f"draining {name}") as show:
             boot = link.drain(name, force=force).get("boot")
-            for left in poll_until_drained(link, name, boot) if wait else ():
+            if not wait:
+                return
+            for left in poll_until_drained(link, name, boot):
                 show(left)
                 if now_ms() / 1000 > deadline:
                     raise TimedOut(f"{name} still holds {left} copies after {timeout_s:g} s", outcome_unknown=False)
-        while wait and any(node["name"] == name and node["up"] for node in self.status()["nodes"]):
+        while any(node["name"] == name and node["up"] for node in self.status()["nodes"]):
             if now_ms() / 1000 > deadline:
                 raise TimedOut(f"{name} is drained but still running after {timeout_s:g} s", outcome_unknown=False)
             time.sleep(POLL_S)

@@ -126,7 +126,9 @@ class LocalSupervisor(Supervisor):
         boot_id = random_id()
         command = python_command("zkv.cli.node", "--name", name, "--manager", self._manager_endpoint)
         command += ["--bind", join_endpoint(self._bound_host, 0), *traits.flags()]
-        command += ["--no-direct"] * self.spec.no_direct + port_flags(self.spec.ports, *OF_NODES)
+        if self.spec.no_direct:
+            command.append("--no-direct")
+        command += port_flags(self.spec.ports, *OF_NODES)
         if self.spec.data_dir is not None:
             command += ["--data-dir", str(Path(self.spec.data_dir, name)), "--durability", self.spec.durability]
         try:

@@ -80,11 +80,9 @@ class Partitions:
         if len(self._current.partitions) >= PARTITIONS_LIMIT:
             reply.error(f"the limit of {PARTITIONS_LIMIT} partitions is reached: reconnect first")
             return
-        partitions = (
-            self._current.partitions
-            if partition in self._current.partitions
-            else (*self._current.partitions, partition)
-        )
+        partitions = self._current.partitions
+        if partition not in partitions:
+            partitions = (*partitions, partition)
         self._change(partitions, awaited, reply, str(partition))
 
     def reconnect(self, awaited: Mapping[int, str], reply: ControlReply) -> None:

@@ -73,7 +73,8 @@ class Resize:
             return
         progress = status["map_version"], status["moving"]["fill_bytes"]
         if progress != self._progress:
-            self._progress, self._progress_s = progress, time.monotonic()
+            self._progress = progress
+            self._progress_s = time.monotonic()
         self._on_status(status)
         failed = self._failed_nodes()
         if failed:
@@ -95,7 +96,8 @@ class Resize:
 
     def _watch(self) -> None:
         if self._is_loading and all(child.endpoint or not child.up for child in self._processes):
-            self._is_loading, self._progress_s = False, time.monotonic()
+            self._is_loading = False
+            self._progress_s = time.monotonic()
         limit_s = self._wait.limit_s(is_loading=self._is_loading)
         if time.monotonic() - self._progress_s > limit_s:
             self._finish(f"no shard has moved for {limit_s:.0f} s")

@@ -46,7 +46,8 @@ def derive_token(secret: SecretSource) -> str:
 
 def page_url(host: str, port: int, token: str) -> str:
     """Return the URL of the page, with the access token if there is one."""
-    return join_endpoint(host, port).replace("tcp", "http", 1) + "/" + f"?token={token}" * bool(token)
+    url = join_endpoint(host, port).replace("tcp", "http", 1) + "/"
+    return f"{url}?token={token}" if token else url
 
 
 def gateway_url(host: str, port: int, *, has_tls: bool = False) -> str:
@@ -69,8 +70,9 @@ def reserve_for_gateway(spec: ClusterSpec) -> tuple[socket.socket, str]:
         return reserve(spec.gateway_port, advice, bind=spec.bind), ""
     listener = reserve_usual(spec, GATEWAY_PORT)
     port = listener.getsockname()[1]
-    is_displaced = spec.port and port != GATEWAY_PORT
-    return listener, f"another program uses port {GATEWAY_PORT}, so it listens on {port}" if is_displaced else ""
+    if spec.port and port != GATEWAY_PORT:
+        return listener, f"another program uses port {GATEWAY_PORT}, so it listens on {port}"
+    return listener, ""
 
 
 def describe_web(spec: ClusterSpec, manager: str, host: str, port: int) -> tuple[str, Sequence[str]]:
@@ -193,7 +195,10 @@ class GatewayService(ListeningService):
         super().__init__("gateway", *arguments, **context)
 
     def status(self) -> dict[str, object]:
-        return super().status() | ({"namespace": self._namespace} if self._namespace else {})
+        status = super().status()
+        if self._namespace:
+            status["namespace"] = self._namespace
+        return status
 
 
 class BackupService(Service):

@@ -59,7 +59,11 @@ def node_names(nodes: int) -> list[str]:
 
 def web_flags(web: bool, allow_changes: bool, allow_faults: bool) -> list[str] | None:
     """Return the value for `ClusterSpec.web`. Either permission implies `web`."""
-    flags = ["--allow-changes"] * bool(allow_changes) + ["--allow-faults"] * bool(allow_faults)
+    flags = []
+    if allow_changes:
+        flags.append("--allow-changes")
+    if allow_faults:
+        flags.append("--allow-faults")
     return flags if web or flags else None
 
 
@@ -115,7 +119,7 @@ class Autoscale:
     def parse(cls, text: str, hold_s: float, cooldown_s: float) -> Autoscale:
         """Parse `MIN:MAX`. Raises SettingError."""
         low, _, high = text.partition(":")
-        if not (low.isascii() and low.isdigit() and high.isascii() and high.isdigit()):
+        if not all(bound.isascii() and bound.isdigit() for bound in (low, high)):
             raise SettingError(f"autoscale must be MIN:MAX, for example 3:7, not {text!r}")
         return cls(int(low), int(high), hold_s, cooldown_s)
 
@@ -267,7 +271,9 @@ class ClusterSpec:
     @property
     def secret_file(self) -> str:
         """Path of the cluster's secret file; "" if it has none."""
-        return (self.secret or str(Path(self.data_dir or self.run_dir, "secret"))) if self.secure else ""
+        if not self.secure:
+            return ""
+        return self.secret or str(Path(self.data_dir or self.run_dir, "secret"))
 
     def weight(self, index: int) -> float:
         """Return the weight of the node with this zero-based index."""
@@ -322,8 +328,10 @@ class ClusterSpec:
         body = json.loads(line)
         if body["autoscale"] is not None:
             body["autoscale"] = Autoscale(**body["autoscale"])
-        body["backup"] = body.get("backup") and BackupSchedule(**body["backup"])
-        body["remote"] = body["remote"] and Remote(*body["remote"])
+        if body.get("backup"):
+            body["backup"] = BackupSchedule(**body["backup"])
+        if body["remote"]:
+            body["remote"] = Remote(*body["remote"])
         body["private_nodes"] = {name: NodeTraits(*row) for name, row in body.get("private_nodes", {}).items()}
         return cls(**body | {name: tuple(body[name]) for name in ("given_settings", "zones", "weights")})
 

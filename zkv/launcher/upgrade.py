@@ -128,24 +128,19 @@ class RollingUpgrade:
         self._start_again(name, boot)
 
     def _start_again(self, name: str, boot: str) -> None:
-        self._wait(f"{name} to exit", lambda: not (node := self._node(name))["up"] or node["boot"] != boot)
+        def has_exited() -> bool:
+            node = self._node(name)
+            return not node["up"] or node["boot"] != boot  # a replacement may already be running
+
+        self._wait(f"{name} to exit", has_exited)
         node = self._node(name)
         if not node["up"] and node["state"] != "respawning":
             self._request(do="restart", name=name, wait_s=self._timeout_s)
         self._wait(f"{name} to start", lambda: self._node(name)["up"])
         self._progress_file.unlink(missing_ok=True)
         nodes = self._await_health()["nodes"]
-        self._finish(
-            name,
-            next(
-                (
-                    node_status["version"]
-                    for node_status in nodes
-                    if (node_status["name"], node_status["state"]) == (name, "up")
-                ),
-                None,
-            ),
-        )
+        versions = (row["version"] for row in nodes if row["name"] == name and row["state"] == "up")
+        self._finish(name, next(versions, None))
 
     def _drain_if_needed(self, name: str, boot: int) -> bool:
         """Begin to drain a node whose restart would block calls or lose writes. Return whether it is being drained."""
@@ -153,7 +148,9 @@ class RollingUpgrade:
         settings = self._link.settings()
         up = {member.boot for member in shard_map.members.values() if member.state == UP}
         others = [len(up.intersection(shard.replicas)) - 1 for shard in shard_map.shards if boot in shard.replicas]
-        if not others or (min(others) >= settings.min_in_sync and settings.ack == "all"):
+        if not others:  # it has no shards
+            return False
+        if min(others) >= settings.min_in_sync and settings.ack == "all":
             return False
         try:
             self._link.drain(name)
@@ -199,8 +196,9 @@ class RollingUpgrade:
         for status in poll_until_settled(self._link, lambda: self._launcher_status()["nodes"], healthy=True):
             # Before the first restart, these states will not resolve themselves. Later, a node is about to rejoin.
             health = health_apart_from_memory(status)
-            is_stuck = not self.restarted and not self.current and health in ("degraded", "unavailable")
-            is_stuck &= shown_health(status) != "starting"
+            is_untouched = not self.restarted and not self.current
+            is_starting = shown_health(status) == "starting"
+            is_stuck = is_untouched and health in ("degraded", "unavailable") and not is_starting
             if is_stuck or now_ms() >= deadline_ms:
                 waited = "" if is_stuck else f" and has not settled within {self._timeout_s:g} s"
                 raise LaunchError(f"the cluster is {shown_health(status)}{waited}; `zkv status` shows why")

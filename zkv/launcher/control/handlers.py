@@ -113,7 +113,8 @@ def _kill(supervisor: Controllable, request: dict[str, Any], reply: ControlReply
             reply.error(f"unknown process {name!r}: choose from {', '.join(children)}", exit_status=2)
             return
         if not children[name].up:
-            reply.error(f"{name} is not running" + (", so no process was signalled" if len(names) > 1 else ""))
+            consequence = ", so no process was signalled" if len(names) > 1 else ""
+            reply.error(f"{name} is not running{consequence}")
             return
     pids = {name: children[name].pid for name in names}
     if after_s > 0:
@@ -143,7 +144,8 @@ def _are_names(given: Any) -> TypeGuard[list[str]]:
 def _partition(supervisor: Controllable, request: dict[str, Any], reply: ControlReply) -> None:
     names = request.get("names")
     apart_from = request.get("apart_from")
-    if not _are_names(names) or not (apart_from is None or _are_names(apart_from)):
+    is_other_side_valid = apart_from is None or _are_names(apart_from)
+    if not _are_names(names) or not is_other_side_valid:
         reply.error("partition needs a list of names, and optionally a list for the other side", exit_status=2)
         return
     known = [*(child.name for child in supervisor.children()), CLIENTS]
@@ -172,8 +174,9 @@ def _responsive_nodes(supervisor: Controllable) -> dict[int, str]:
 
     A node that is paused or still starting cannot. It applies the change before its next step sends anything.
     """
-    return {
-        child.boot_id: child.name
-        for child in supervisor.nodes.children()
-        if child.up and child.endpoint is not None and not child.stopped and child.boot_id is not None
-    }
+    responsive = {}
+    for child in supervisor.nodes.children():
+        is_listening = child.up and child.endpoint is not None
+        if is_listening and not child.stopped and child.boot_id is not None:
+            responsive[child.boot_id] = child.name
+    return responsive

@@ -118,8 +118,10 @@ class ManagerRequests:
         with self._changed:
             while not self._closed:
                 # Connect before there is a request, so that connecting does not delay a death report.
-                if self._endpoint is not None and (self._requests or self._generation != link_generation):
-                    return self._endpoint, self._generation, self._requests[0] if self._requests else None
+                has_work = bool(self._requests) or self._generation != link_generation
+                if self._endpoint is not None and has_work:
+                    oldest = self._requests[0] if self._requests else None
+                    return self._endpoint, self._generation, oldest
                 self._changed.wait()
             return None
 

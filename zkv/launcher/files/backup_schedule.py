@@ -35,7 +35,9 @@ class ResumedBackups(NamedTuple):
 def resume_backups(given: BackupOptions, last: BackupSchedule | None, *, is_copy: bool) -> ResumedBackups:
     """Combine the given options with the `last` schedule. Raises SettingError."""
     changes: dict[str, Any] = {name: value for name, value in given._asdict().items() if value is not None}
-    if given.directory is False or (given.directory is None and (last is None or is_copy)):
+    can_inherit = last is not None and not is_copy
+    has_no_directory = given.directory is None and not can_inherit
+    if given.directory is False or has_no_directory:
         if changes.keys() - {"directory"}:
             raise SettingError("backup_every and backup_keep need a directory for the backups: give backup_dir")
         if given.directory is None and last is not None:
@@ -44,7 +46,8 @@ def resume_backups(given: BackupOptions, last: BackupSchedule | None, *, is_copy
             return ResumedBackups(None, notes=(f"--backup-dir {last.directory} is not kept, because {why}",))
         return ResumedBackups(None)
     if given.directory is not None:
-        if not isinstance(given.directory, str | os.PathLike) or not (path := os.fspath(given.directory)):
+        path = os.fspath(given.directory) if isinstance(given.directory, str | os.PathLike) else ""
+        if not path:
             raise SettingError(f"backup_dir must name a directory, not {given.directory!r}")
         changes["directory"] = os.path.abspath(expand_home(path))
     schedule = BackupSchedule(**changes) if last is None else replace(last, **changes)

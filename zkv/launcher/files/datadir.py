@@ -101,9 +101,12 @@ def previous_cluster(data_dir: str) -> dict[str, Any] | None:
             options |= {name: stored["options"][name] for name in optional if name in stored["options"]}
             if "backup" in options:
                 options["backup"] = BackupSchedule(**options["backup"])
-            options["autoscale"] = options["autoscale"] and Autoscale(**options["autoscale"])
-            options["shard_map"] = options["shard_map"] and _relocated(options["shard_map"], stored, directory)
-            previous["secret"] = previous["secret"] and _relocated(stored["secret"], stored, directory)
+            if options["autoscale"]:
+                options["autoscale"] = Autoscale(**options["autoscale"])
+            if options["shard_map"]:
+                options["shard_map"] = _relocated(options["shard_map"], stored, directory)
+            if previous["secret"]:
+                previous["secret"] = _relocated(stored["secret"], stored, directory)
             previous |= {"options": options, "is_copy": is_copied(stored["origin"], directory)}
     except (ValueError, TypeError, LookupError, AttributeError):
         if not found:
@@ -142,8 +145,10 @@ def _relocated(file: str, stored: Mapping[str, Any], data_dir: Path) -> str:
         moves.append((old.parent, data_dir.parent))
     path = Path(file).parent.resolve() / Path(file).name
     for source, target in moves:
-        if path.is_relative_to(source) and (moved := target / path.relative_to(source)).exists():
-            return str(moved)
+        if path.is_relative_to(source):
+            moved = target / path.relative_to(source)
+            if moved.exists():
+                return str(moved)
     return file
 
 
@@ -186,7 +191,9 @@ def _derive_replicas(previous: Mapping[str, Any], nodes: int, *, may_rise: bool)
         )
     wanted = max(last, previous.get("wanted_replicas", 0))
     replicas = min(wanted if may_rise else last, nodes)
-    return {"replicas": replicas} | ({"wanted_replicas": wanted} if replicas < wanted else {})
+    if replicas < wanted:
+        return {"replicas": replicas, "wanted_replicas": wanted}
+    return {"replicas": replicas}
 
 
 def spec_files(
@@ -199,7 +206,10 @@ def spec_files(
     if spec.data_dir is None:
         return {}
     fields = asdict(spec)
-    options = _OPTIONS + _GATEWAY_OPTIONS * spec.gateway + tuple(filter(fields.get, _LATER_OPTIONS))
+    options = list(_OPTIONS)
+    if spec.gateway:
+        options += _GATEWAY_OPTIONS
+    options += [name for name in _LATER_OPTIONS if fields.get(name)]
     content = {
         "version": SPEC_VERSION,
         **{name: fields[name] for name in STORED_FIELDS},
@@ -208,9 +218,11 @@ def spec_files(
         "origin": origin_of(spec.data_dir),
         "run_dir": str(Path(spec.run_dir).resolve()),
         "formed": formed,
-        **({"resizing": True} if resizing else {}),
-        **({"wanted_replicas": spec.wanted_replicas} if spec.wanted_replicas else {}),
     }
+    if resizing:
+        content["resizing"] = True
+    if spec.wanted_replicas:
+        content["wanted_replicas"] = spec.wanted_replicas
     files = {Path(spec.data_dir, SPEC_FILE): Content(json.dumps(content).encode())}
     if spec.secure:
         files[Path(spec.data_dir, SECURE_MARKER)] = Content(b"")
@@ -248,8 +260,9 @@ def open_data_dir(
             release_kept_space(data_dir / MANAGER)  # the launcher writes its files before the manager starts
             if spec.fresh:
                 delete(data_dir)
-            for node in filter(is_copy, node_directories(data_dir)) if spec.restore else ():
-                adopt_copy(node)
+            if spec.restore:
+                for node in filter(is_copy, node_directories(data_dir)):
+                    adopt_copy(node)
         except BlockingIOError:
             raise LaunchError(
                 (
@@ -336,8 +349,11 @@ def _resumed_members(spec: ClusterSpec, data_dir: Path) -> dict[str, NodeTraits]
             "(`zkv admin dump` and `load` move the data to a cluster with other settings; --fresh deletes it.)",
             exit_status=2,
         )
-    reset: dict[str, Any] = {"zone": ""} if spec.zones != previous.get("zones") else {}
-    reset |= {"weight": None} if spec.weights != previous.get("weights") else {}
+    reset: dict[str, Any] = {}
+    if spec.zones != previous.get("zones"):
+        reset["zone"] = ""
+    if spec.weights != previous.get("weights"):
+        reset["weight"] = None
     members = {name: traits._replace(**reset) for name, traits in previous["members"].items()}
     if spec.resizes:
         from zkv.launcher.files.size_check import check_more_replicas, check_shrink

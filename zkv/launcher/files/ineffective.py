@@ -28,14 +28,16 @@ def ineffective_options(given: Options, spec: ClusterSpec, *, has_data_dir: bool
             yield f"--timeout-limit-ms makes clients fail unless they lower their timeout of {DEFAULT_TIMEOUT_S:g} s"
     if given.ports.get("web_port") and spec.web is None:
         yield "--web-port has no effect without --web"
+    inherits_secret = spec.secure and not given.secure and not given.secret
     if spec.insecure and not spec.is_exposed:
         yield "--insecure has no effect without --bind"
-    elif spec.insecure and spec.secure and not (given.secure or given.secret):
+    elif spec.insecure and inherits_secret:
         yield "--insecure has no effect, because the secret of the last start is kept: --no-secure turns it off"
     if spec.autoscale is None:
         for name in given.autoscale_times or ():
             yield f"--autoscale-{name.removesuffix('_s')} has no effect without --autoscale"
-    if has_data_dir and not (spec.remote.directory if spec.remote else spec.data_dir):
+    directory = spec.remote.directory if spec.remote else spec.data_dir
+    if has_data_dir and not directory:
         yield "--data-dir stores nothing with --durability none"
     if spec.shard_map is not None:
         placing = {"zones": bool(given.zones), "weights": bool(given.weights)}

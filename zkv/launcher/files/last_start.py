@@ -77,11 +77,12 @@ def record_of_start(spec: ClusterSpec, run_dir: RunDir) -> Content:
         with suppress(SettingError):
             before = read_last_start(run_dir)
             last = last._replace(data_dir=before.data_dir, used_default=before.used_default)
-    elif (real := os.path.realpath(spec.data_dir)) == os.path.realpath(run_dir.data):
+    elif os.path.realpath(spec.data_dir) == os.path.realpath(run_dir.data):
         last = LastStart(used_default=True)
     else:
         # A symbolic link is kept, so that it can follow the data. A path with ".." would need the working directory.
-        last = last._replace(data_dir=real if ".." in Path(spec.data_dir).parts else spec.data_dir)
+        is_roundabout = ".." in Path(spec.data_dir).parts
+        last = last._replace(data_dir=os.path.realpath(spec.data_dir) if is_roundabout else spec.data_dir)
     fields = {name: value for name, value in last._asdict().items() if value}
     return Content(json.dumps({"version": _VERSION, **fields}).encode())
 

@@ -87,7 +87,9 @@ def resume(
 ) -> Resumed:
     """Combine the given options with those in `previous`, the result of `previous_cluster`. Raises SettingError."""
     last = dict(previous.get("options", {})) if previous else {}
-    if previous and data_dir and "options" not in previous and given.shard_map is None and not given.autoscale:
+    lacks_options = "options" not in previous if previous else False
+    may_inherit_placement = given.shard_map is None and not given.autoscale
+    if data_dir and lacks_options and may_inherit_placement:
         last["shard_map"] = _export_placement(Path(data_dir))
     result = Resumed(given.nodes, given.replicas, {"resumes": previous is not None})
     for name, default, flag in (("respawn", False, "--respawn"), ("manager_restart", True, "--no-manager-restart")):
@@ -100,7 +102,8 @@ def resume(
         chosen = last.get(name, usual) if value is None else str(value).lower()
         if chosen != usual:
             result.fields[name] = chosen
-            result.kept += [f"--{name.replace('_', '-')} {chosen}"] * (value is None)
+            if value is None:
+                result.kept.append(f"--{name.replace('_', '-')} {chosen}")
     is_copy = bool(previous and previous.get("is_copy"))
     result.fields |= {
         "port": _port(given, last.get("port"), default_port, result, is_copy=is_copy, is_remote=is_remote),
@@ -123,7 +126,8 @@ def resume(
 def _port(given: Options, last: int | None, default: int, result: Resumed, *, is_copy: bool, is_remote: bool) -> int:
     if given.port is not None:
         return given.port
-    if not last or last == (default if is_remote else DEFAULT_PORT):  # the defaults of LocalCluster and of zkv-launch
+    usual = default if is_remote else DEFAULT_PORT  # the defaults of LocalCluster and of zkv-launch
+    if not last or last == usual:
         return default
     if is_copy:
         result.notes.append(f"--port {last} is not kept, because clients of the original cluster use that port")
@@ -208,7 +212,9 @@ def _gateway(given: Options, last: Mapping[str, Any], result: Resumed, *, is_cop
     if given.gateway_port is not None:
         return {"gateway": True, "gateway_port": given.gateway_port}
     is_implied = any(getattr(given, name) is not None for name in _GATEWAY_SETTINGS)
-    wanted = True if given.gateway is None and is_implied else given.gateway
+    wanted = given.gateway
+    if wanted is None and is_implied:
+        wanted = True
     is_on = last.get("gateway", False) if wanted is None else wanted
     port = last.get("gateway_port")
     if not is_on:
@@ -235,7 +241,9 @@ def _gateway_setting(name: str, given: Options, last: Mapping[str, Any], result:
 
 
 def _note_changed_namespace(given: Options, last: Mapping[str, Any], result: Resumed) -> None:
-    served = last.get("gateway_namespace") or (GATEWAY_NAMESPACE if last.get("gateway") else None)
+    served = last.get("gateway_namespace") or None
+    if served is None and last.get("gateway"):
+        served = GATEWAY_NAMESPACE
     if given.gateway_namespace is not None and served not in (None, given.gateway_namespace):
         result.notes.append(
             f"the gateway now serves the namespace {given.gateway_namespace!r}; the keys that it stored earlier stay "

@@ -102,9 +102,10 @@ class RunDir:
             launcher = self.read().get("supervisor")
             pid = launcher.get("pid") if isinstance(launcher, dict) else None
             where = "" if str(self.path) == default_run_dir() else f" --run-dir {self}"
+            launcher_pid = f" (launcher pid {pid})" if pid else ""
             raise LaunchError(
                 (
-                    f"a cluster is already running in {self}{f' (launcher pid {pid})' if pid else ''}: stop it with "
+                    f"a cluster is already running in {self}{launcher_pid}: stop it with "
                     f"`zkv stop{where}`, or start a second one with --run-dir OTHER --port 0"
                 ),
                 exit_status=2,
@@ -190,10 +191,13 @@ class RunDir:
             if start_time_of(int(launcher["pid"])) == launcher["start_time"]:
                 return  # that launcher is running without this lock, so its processes belong to another directory
         nodes = cluster.get("nodes")
-        entries: list[Any] = [cluster.get("manager"), *(nodes if isinstance(nodes, list) else ())]
+        entries: list[Any] = [cluster.get("manager")]
+        if isinstance(nodes, list):
+            entries += nodes
         for entry in entries:
             with contextlib.suppress(TypeError, KeyError, ValueError, AttributeError):
-                pid, start_time = int(entry["pid"]), entry["start_time"]
+                pid = int(entry["pid"])
+                start_time = entry["start_time"]
                 if works_in(pid, self.path) and signal_process(pid, start_time, signal.SIGKILL):
                     killed.append((pid, start_time))
         deadline_ms = now_ms() + 1000 * _SWEEP_TIMEOUT_S
@@ -214,9 +218,11 @@ class RunDir:
                 path.unlink()
         with contextlib.suppress(OSError):  # a user may have chosen this directory for data or backups
             self.state.rmdir()
-        for log in self.path.glob("*.log") if logs else ():
+        if not logs:
+            return
+        for log in self.path.glob("*.log"):
             with contextlib.suppress(OSError):
                 log.replace(log.with_suffix(_OLD_LOG))
-        for output in self.path.glob("*.remote.txt") if logs else ():
+        for output in self.path.glob("*.remote.txt"):
             with contextlib.suppress(OSError):
                 output.unlink()

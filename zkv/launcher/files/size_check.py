@@ -37,8 +37,10 @@ def check_shrink(spec: ClusterSpec, members: Mapping[str, NodeTraits], data_dir:
 def check_more_replicas(spec: ClusterSpec, members: Mapping[str, NodeTraits], data_dir: Path) -> None:
     """Raise SettingError if the spec's replicas would take a node that cannot evict beyond its memory limit."""
     eviction = spec.cluster_settings().eviction
-    if "eviction" not in spec.given_settings and (state := stored_state(data_dir / MANAGER)):
-        eviction = state.settings.eviction
+    if "eviction" not in spec.given_settings:
+        state = stored_state(data_dir / MANAGER)
+        if state:
+            eviction = state.settings.eviction
     if eviction != "none" or spec.shard_map is not None:
         return
     new = [name for name in node_names(spec.nodes) if name not in members][: spec.nodes - len(members)]
@@ -77,7 +79,10 @@ def _find_shortage(spec: ClusterSpec, members: Mapping[str, NodeTraits], data_di
         return None
     shard_map = max((data.map for data in held.values()), key=lambda found: found.version)
     replicas = {boot for shard in shard_map.shards for boot in shard.replicas}
-    loads |= {min(boots): data.load for data in held.values() if (boots := data.former_boots & replicas)}
+    for data in held.values():
+        boots = data.former_boots & replicas
+        if boots:
+            loads[min(boots)] = data.load
     return find_shortage(shard_map, remaining, loads, settings)
 
 

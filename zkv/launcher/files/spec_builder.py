@@ -98,7 +98,8 @@ def build_spec(
     eviction = spec.cluster_settings().eviction
     if previous and eviction != "none" and "eviction" not in settings:
         resumed.kept.append(f"--eviction {eviction}")  # unlike most settings, this one deletes keys
-    if stored and not previous and options.backup.directory is None and "backup" in stored.get("options", {}):
+    had_backups = stored is not None and "backup" in stored.get("options", {})
+    if had_backups and not previous and options.backup.directory is None:
         resumed.notes.append("this cluster makes no backups, because it does not inherit the last one's --backup-dir")
     if previous and resumed.replicas is None:
         resumed.notes.extend(_notes_on_replicas(spec, previous.get("replicas", spec.replicas)))

@@ -247,7 +247,10 @@ class Agent:
         self._forward_log(name)
         if not status:
             has_left = name in self._terminated or DRAINED in last_line(self._file(f"{name}.log"))
-            status = 0 if has_left else None if status is None else -signal.SIGTERM
+            if has_left:
+                status = 0
+            elif status == 0:  # an unknown status, which is None, stays unknown
+                status = -signal.SIGTERM
         self._terminated.discard(name)
         self._pipes.send("ended", name=name, status=status, last=self._is_stopping)
 
@@ -264,7 +267,10 @@ class Agent:
     def _forward_log(self, name: str) -> None:
         log = self._logs.setdefault(name, LogFollower(self._file(f"{name}.log")))
         text = b""
-        while len(text) < LOG_BYTES and (lines := log.read()):
+        while len(text) < LOG_BYTES:
+            lines = log.read()
+            if not lines:
+                break
             text += lines
         if name not in self._processes:
             text += log.read_unfinished()
@@ -285,7 +291,7 @@ class Agent:
         if self._store_client is not None:
             self._store_client.close()
         self._store_client = manager
-        self._store_request_id = self._store_request_id + 1
+        self._store_request_id += 1
         manager.settimeout(1.0)
         with suppress(OSError, ValueError), manager.makefile("rb") as stream:
             self._pipes.send("request", number=self._store_request_id, request=msgpack.unpackb(stream.read()))

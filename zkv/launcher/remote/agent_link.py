@@ -110,7 +110,8 @@ class AgentLink:
         """Stop all processes of the agent, and release the machine. `slack_s` is further time for a slow one."""
         self.is_closing = True
         self.pipes.send("end", slack_s=slack_s)
-        self._loop.call_later(EXIT_TIMEOUT_S + slack_s + 1 if self.address else 0, self.pipes.close)
+        delay_s = EXIT_TIMEOUT_S + slack_s + 1 if self.address else 0
+        self._loop.call_later(delay_s, self.pipes.close)
 
     def hand_over(self, other: AgentLink) -> None:
         """Move the processes that are waiting to start to `other`, and release this machine."""
@@ -156,12 +157,14 @@ class AgentLink:
 
     def on_ended(self, name: str, status: int | None, last: bool) -> None:
         """Handle the exit of a process. `status` is None if unknown. `last` means the agent is stopping or lost."""
-        self.is_closing |= last
+        if last:
+            self.is_closing = True
         process = self.processes.pop(name, None)
         if process is not None:
             process.up = False
             process.exit_status = status
-            process.exit_reason = process.exit_reason or "has exited" * (status is None)
+            if status is None and not process.exit_reason:
+                process.exit_reason = "has exited"
             self._launcher.on_child_exit(process)
 
     def on_log(self, name: str, text: bytes) -> None:
@@ -181,7 +184,8 @@ class AgentLink:
 
     def on_request(self, number: int, request: dict[str, Any]) -> None:
         """Execute a manager's request on the launcher's state store, and send the reply under the same `number`."""
-        answer = self._launcher.serve_store_request(StoreRead(**request) if "whole" in request else Swap(**request))
+        parsed = StoreRead(**request) if "whole" in request else Swap(**request)
+        answer = self._launcher.serve_store_request(parsed)
         self.pipes.send("answer", number=number, answer=answer)
 
     def on_closed(self) -> None:

@@ -118,7 +118,11 @@ class Ssh(Backend):
             hosts.setdefault(previous, Host(previous))  # keep an unlisted host for as long as it responds
         host = hosts.get(previous) or hosts[min(hosts, key=taken.__getitem__)]
         options = [*self._remote.options, *(f"-o{option}" for option in _ssh_options(self.dead_s))]
-        login = ["-l", host.user] * bool(host.user) + ["-p", host.port] * bool(host.port)
+        login = []
+        if host.user:
+            login += ["-l", host.user]
+        if host.port:
+            login += ["-p", host.port]
         return host, ["ssh", "-T", *options, *login, host.name, shlex.join(["exec", *self._agent_command(host)])]
 
 
@@ -259,7 +263,7 @@ class Slurm(Allocation):
         if any(not taken[host] for host in self._usable_hosts()):
             return super().place(name, previous, taken)
         avoided = sorted({*taken, *self._hosts})  # each host of the first job has a node, or has just failed
-        others = [f"--exclude={','.join(avoided)}"] * bool(avoided)
+        others = [f"--exclude={','.join(avoided)}"] if avoided else []
         return Host(""), [
             *_srun(name),
             *others,

@@ -60,7 +60,10 @@ class Pipes:
         except OSError:
             self.unsent.clear()  # the reading side will reach end of file too
         if self.unsent and self.is_open:
-            self._loop.call_later(RETRY_S, self._write if len(self.unsent) < BUFFER_LIMIT_BYTES else self.close)
+            if len(self.unsent) < BUFFER_LIMIT_BYTES:
+                self._loop.call_later(RETRY_S, self._write)
+            else:
+                self._loop.call_later(RETRY_S, self.close)
 
     def _read(self) -> None:
         try:

@@ -81,7 +81,9 @@ def job_state(job: str, flags: Sequence[str] = ()) -> JobState:
         return "ended" if _NO_SUCH_JOB in done.stderr else "unknown"
     # There may also be lines for the cluster's name and for the other tasks of a job array.
     states = {words[1] for words in map(str.split, done.stdout.splitlines()) if len(words) == 2 and words[0] == job}
-    return "unknown" if not states else "ended" if states <= _ENDED else "alive"
+    if not states:
+        return "unknown"
+    return "ended" if states <= _ENDED else "alive"
 
 
 def cancel(job: str, flags: Sequence[str] = ()) -> None:

@@ -103,9 +103,10 @@ class RemoteSupervisor(Supervisor):
         A copy refers to the same directories on the same machines, so only one of the two can have a running cluster.
         """
         locations = DataLocations.read(self._data_dir)
-        if locations is None or not (
-            is_copied(locations.origin, self._data_dir) if locations.origin else self.run_dir.is_copy
-        ):
+        if locations is None:
+            return False
+        is_copy = is_copied(locations.origin, self._data_dir) if locations.origin else self.run_dir.is_copy
+        if not is_copy:
             return False
         if self.spec.fresh:
             return True
@@ -256,11 +257,14 @@ class RemoteSupervisor(Supervisor):
     # --- machines --------------------------------------------------------------------------------------------------
 
     def _start_node(self, name: str, traits: NodeTraits) -> Process:
-        machine = next(
-            (machine for machine in self._machines if machine.name == name and machine.is_ready), None
-        ) or self._request_machine(name)
+        ready = (machine for machine in self._machines if machine.name == name and machine.is_ready)
+        machine = next(ready, None)
+        if machine is None:
+            machine = self._request_machine(name)
         arguments = ["--name", name, *traits._replace(zone=machine.host.zone or traits.zone).flags()]
-        arguments += ["--no-direct"] * self.spec.no_direct + port_flags(self.spec.ports, *OF_NODES)
+        if self.spec.no_direct:
+            arguments.append("--no-direct")
+        arguments += port_flags(self.spec.ports, *OF_NODES)
         if self._remote.directory:
             arguments += [
                 "--data-dir",
@@ -285,7 +289,8 @@ class RemoteSupervisor(Supervisor):
             self._machines.append(AgentLink(self, self._loop, name, host, command))
         except (OSError, UsageError) as error:
             raise LaunchError(f"cannot start {name}: {error}", exit_status=2) from None
-        if self._backend.persistent and (previous := self._locations.hosts.get(name, host.name)) != host.name:
+        previous = self._locations.hosts.get(name, host.name)
+        if self._backend.persistent and previous != host.name:
             self._abandoned_hosts.add(previous)
             self.announce(
                 f"{name} is moving from {previous} to {host.name}, where it starts without data", logging.WARNING
@@ -295,7 +300,7 @@ class RemoteSupervisor(Supervisor):
 
     def on_agent_started(self, machine: AgentLink) -> None:
         """Send a new agent its configuration."""
-        directory = f"{self._locations.directory}/{machine.name}" * self._backend.persistent
+        directory = f"{self._locations.directory}/{machine.name}" if self._backend.persistent else ""
         hosts = [*dict.fromkeys(filter(None, self._locations.hosts.values()))][:NAMED_HOSTS]
         machine.pipes.send(
             "begin", directory=directory, retired=self._locations.retired, address=machine.host.address, hosts=hosts
@@ -335,9 +340,10 @@ class RemoteSupervisor(Supervisor):
     def on_agent_lost(self, machine: AgentLink) -> None:
         """Handle the loss of the connection to an agent."""
         self._machines.remove(machine)
+        node = machine.processes.get(machine.name)
         if not machine.address:
             self._backend.record_failure(machine.host.name)
-        elif (node := machine.processes.get(machine.name)) and node.endpoint and machine.stack:
+        elif node is not None and node.endpoint and machine.stack:
             self._unconfirmed_deaths[machine.stack, split_endpoint(node.endpoint)[1]] = node
         if machine.processes and self._backend.persistent:
             self._unreached.add(machine.name)
@@ -347,13 +353,13 @@ class RemoteSupervisor(Supervisor):
             machine.is_ready and machine.missed_pings < MISSED_PINGS_LIMIT // 2 for machine in self._machines
         )
         for machine in [machine for machine in self._machines if machine.host.name]:  # the others are still queued
-            machine.missed_pings += self.phase == "running"
+            if self.phase == "running":
+                machine.missed_pings += 1
             machine.pipes.send(
                 "ping", ports=[port for stack, port in self._unconfirmed_deaths if stack == machine.stack]
             )
-            if machine.missed_pings > self._pings_limit(machine) and (
-                self._backend.persistent or 2 * responsive > len(self._machines)
-            ):
+            may_drop = self._backend.persistent or 2 * responsive > len(self._machines)
+            if machine.missed_pings > self._pings_limit(machine) and may_drop:
                 self._drop_unresponsive(machine)
 
     def _pings_limit(self, machine: AgentLink) -> float:
@@ -437,12 +443,14 @@ class RemoteSupervisor(Supervisor):
         connecting = [
             machine for machine in self._machines if not machine.address and machine.name not in self._unreached
         ]
-        if self.phase == "stopping" or (self.phase == "starting" and connecting):
+        if self.phase == "stopping":
+            return
+        if self.phase == "starting" and connecting:
             return
         self._reconcile_managers(ready)
-        if not self._manager_endpoint or (
-            self.phase == "starting" and not all(manager.endpoint for manager in self._managers())
-        ):
+        if not self._manager_endpoint:
+            return
+        if self.phase == "starting" and not all(manager.endpoint for manager in self._managers()):
             return
         for machine in ready:
             node = machine.processes.get(machine.name)
@@ -487,7 +495,8 @@ class RemoteSupervisor(Supervisor):
 
     def _on_manager_exit(self, child: Process, how: str) -> None:
         del self._manager_processes[child.name]
-        if self.phase == "starting" and not (self._is_resuming and self._manager_processes):
+        can_do_without = self._is_resuming and bool(self._manager_processes)
+        if self.phase == "starting" and not can_do_without:
             self._fail_on_early_exit(child, how)
         elif child.endpoint is None:
             self._failed_s[child.name] = time.monotonic()
@@ -509,9 +518,11 @@ class RemoteSupervisor(Supervisor):
         for row, process in zip([*status["nodes"], *status["managers"]], self.children(), strict=True):
             assert isinstance(process, RemoteProcess)
             row |= {"host": process.machine.host.name, "job": process.machine.job}
-            if process.name in self._unreached or (process.up and not process.endpoint):
-                row |= {"up": False, "state": "unreachable" if process.name in self._unreached else "waiting"}
-        data = self._remote.directory and self._locations.directory
+            if process.name in self._unreached:
+                row |= {"up": False, "state": "unreachable"}
+            elif process.up and not process.endpoint:
+                row |= {"up": False, "state": "waiting"}
+        data = self._locations.directory if self._remote.directory else ""
         return status | {"client_secret": self._client_secret, "data": data}
 
 

@@ -94,7 +94,9 @@ def _build_successor(
     new_dir.mkdir()
     (dump_dir / STATE_DIR).rename(new_dir / MANAGER)
     nodes = old.private_nodes
-    own_limits = {name: limit for name, traits in nodes.items() if (limit := traits.memory_limit_bytes) is not None}
+    own_limits = {
+        name: traits.memory_limit_bytes for name, traits in nodes.items() if traits.memory_limit_bytes is not None
+    }
     if spec.cluster_settings().overflow != "disk":
         nodes = {name: traits._replace(memory_limit_bytes=None) for name, traits in nodes.items()}
     new = replace(old, data_dir=str(new_dir), settings=old.settings | changes, private_nodes=nodes, resumes=False)
@@ -136,7 +138,8 @@ def _serving(spec: ClusterSpec) -> Iterator[tuple[Client, AdminLink]]:
     launcher = start_in_background(replace(spec, ports=ports))
     try:
         problems = [f"{name}: {why}" for name, why in launcher.status.get("warnings", {}).items()]
-        problems = ["the data of some shards is missing"] * ("lacks_data" in launcher.status) + problems
+        if "lacks_data" in launcher.status:
+            problems.insert(0, "the data of some shards is missing")
         if problems:
             raise LaunchError(f"{'; '.join(problems)}: start without --shards, and see `zkv status`")
         manager = launcher.status["manager"]["endpoint"]
