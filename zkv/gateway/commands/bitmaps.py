@@ -80,10 +80,10 @@ def _bits_between(text: bytes, first: int, last: int, unit_bits: int) -> tuple[i
     """Return the bits of an inclusive range as a number whose lowest bit is the last one, and their offsets."""
     start, stop = (unit_bits * bound for bound in bounds_of(first, last, 8 * len(text) // unit_bits))
     number = int.from_bytes(text[start // 8 : (stop + 7) // 8]) >> -stop % 8
-    return number & _ones(stop - start), range(start, stop)
+    return number & _mask_of(stop - start), range(start, stop)
 
 
-def _ones(count: int) -> int:
+def _mask_of(count: int) -> int:
     return (1 << count) - 1
 
 
@@ -123,7 +123,7 @@ def bitpos(session: Session, key: bytes, bit: bytes, *span: bytes) -> Plan:
         number, offsets = _bits_between(text, first, last, unit_bits)
         if not offsets:
             return -1
-        candidates = number if wanted else number ^ _ones(len(offsets))
+        candidates = number if wanted else number ^ _mask_of(len(offsets))
         if candidates:
             return offsets.stop - candidates.bit_length()
         return -1 if wanted or has_end else offsets.stop  # without an end, zeros follow the string
@@ -149,7 +149,7 @@ def bitop(session: Session, operation: bytes, destination: bytes, source: bytes,
         if not length:
             await tx.delete(target)
             return 0
-        result = _ones(8 * length) if word in (b"and", b"not") else 0
+        result = _mask_of(8 * length) if word in (b"and", b"not") else 0
         for text, times in zip(texts, mentions.values(), strict=True):
             if word == b"xor" and times % 2 == 0:
                 continue

@@ -166,7 +166,7 @@ def info(session: Session, *sections: bytes) -> Plan:
     is_all = not wanted.isdisjoint((b"all", b"everything"))
     titles = [title for title in _SECTIONS if is_all or title.lower().encode() in wanted]
 
-    def describe() -> Reply:
+    def describe() -> Text:
         return Text("\r\n".join(_section(session, title) for title in titles))
 
     async def run() -> Reply:

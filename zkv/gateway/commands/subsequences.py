@@ -36,12 +36,12 @@ def _table(first: bytes, second: bytes) -> list[bytes]:
     places = [0] * 256
     for offset, byte in enumerate(second):
         places[byte] |= 1 << offset
-    ones = (1 << len(second)) - 1
-    row = ones
+    mask = (1 << len(second)) - 1
+    row = mask
     rows = []
     for byte in first:
         matched = row & places[byte]
-        row = ((row + matched) | (row ^ matched)) & ones
+        row = ((row + matched) | (row ^ matched)) & mask
         rows.append(row.to_bytes(len(second) // 8 + 1, "little"))
     return rows
 
