@@ -53,7 +53,7 @@ class LocalSupervisor(Supervisor):
     def _prepare(self, cleanup: ExitStack) -> dict[str, NodeTraits]:
         cleanup.callback(self._close_port)
         # Reserve the port before the data is modified, so that a start that fails deletes nothing.
-        previous = cleanup.enter_context(open_data_dir(self.spec, self._data_lock, self._reserve_port))
+        previous = cleanup.enter_context(open_data_dir(self.spec, self._files.data_lock, self._reserve_port))
         if self.spec.data_dir is not None and not self.spec.fresh:
             from zkv.launcher.files.rollback import Rollback
 
@@ -62,7 +62,7 @@ class LocalSupervisor(Supervisor):
         return previous
 
     def _undo_failed_start(self, undo: Callable[[], None]) -> None:
-        if not self._has_run and self._data_lock is not None and self._data_lock.is_held:
+        if not self._has_run and self._files.data_lock is not None and self._files.data_lock.is_held:
             try:
                 undo()
             except (OSError, ZkvError) as error:
@@ -86,9 +86,9 @@ class LocalSupervisor(Supervisor):
         super()._finish_start()
 
     def _durable_files(self) -> dict[Path, Content]:
-        if self._is_resuming and not self._has_run:  # do not store the options of a start that fails
+        if self.is_resuming and not self._has_run:  # do not store the options of a start that fails
             return {}
-        files = spec_files(self.spec, self._members, formed=self._has_run, resizing=self._is_resizing)
+        files = spec_files(self.spec, self._files.members, formed=self._has_run, resizing=self._is_resizing)
         if self._has_run and self.run_dir.lock.is_held and not self.spec.ephemeral:
             files[self.run_dir.last_start_file] = self._start_record
         return files
@@ -118,7 +118,7 @@ class LocalSupervisor(Supervisor):
         state = self.run_dir.state if self.spec.data_dir is None else Path(self.spec.data_dir, MANAGER)
         command += ["--state-dir", str(state), "--listen-fd", str(listen_fd), *self.spec.manager_flags()]
         if self._manager is None:
-            command += self.spec.amend_flags() if self._is_resuming else ["--founding"]
+            command += self.spec.amend_flags() if self.is_resuming else ["--founding"]
         self._manager_backoff.record_start(time.monotonic())
         self._manager = self._start(MANAGER, command, pass_fds=(listen_fd,))
 
@@ -161,7 +161,7 @@ class LocalSupervisor(Supervisor):
             )
         except OSError as error:
             raise LaunchError(f"cannot start {name}: {error.strerror}") from None
-        self._changed = True
+        self._files.mark_changed()
         return child
 
     def _security_flags(self) -> list[str]:
@@ -232,7 +232,7 @@ class LocalSupervisor(Supervisor):
         self._restart_replies.append(reply)
         if self._manager is not None and self._manager.up:
             if self._manager.endpoint is not None:  # otherwise it is already starting
-                self._terminate(self._manager)
+                self._shutdown.terminate(self._manager)
         else:
             self._restart_due = True
             self._restart_now()

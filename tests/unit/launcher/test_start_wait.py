@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from zkv.launcher import supervisor
+from zkv.launcher import start_watch, supervisor
 from zkv.launcher.factory import create_supervisor
 from zkv.launcher.remote.supervisor import MISSED_PINGS_LIMIT, RemoteSupervisor
 from zkv.launcher.spec import ClusterSpec, NodeTraits
@@ -25,22 +25,26 @@ from zkv.launcher.start_wait import LOAD_S, STALL_S, StartWait
 )
 def test_start_that_serves_nothing_gives_up(tmp_path, monkeypatch, timeout_s, is_resuming, listens_s, gives_up_s):
     now_s = 0
-    monkeypatch.setattr(supervisor, "time", SimpleNamespace(monotonic=lambda: now_s))
+    for module in (supervisor, start_watch):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now_s))
     launcher = create_supervisor(
         ClusterSpec(str(tmp_path), 1, 1, start_timeout_s=timeout_s), on_ready=Mock(), say=Mock()
     )
     node = SimpleNamespace(name="server1", up=True, start_requested=True, endpoint=None, pid=None)
-    launcher.nodes, launcher._progress = Mock(children=lambda: [node]), Mock()
+    launcher.nodes = Mock(children=lambda: [node])
     launcher._fail = launcher._fail_without_data = Mock()
-    launcher._previous_nodes, launcher._serves_nothing = {"server1": NodeTraits()} if is_resuming else {}, True
-    launcher._wait = launcher._new_wait()
+    launcher._previous_nodes = {"server1": NodeTraits()} if is_resuming else {}
+    watch = launcher._start_watch
+    watch.progress = Mock()
+    watch.serves_nothing = True
+    watch.wait = launcher._new_wait()
     with closing(launcher._loop):
         while not launcher._fail.called and now_s <= gives_up_s:
             now_s += 1
             if now_s == listens_s:
                 node.endpoint = "tcp://127.0.0.1:1"
                 launcher.on_child_ready(node)
-            launcher._watch_start()
+            watch.check_time()
     assert now_s == gives_up_s
 
 
@@ -55,6 +59,6 @@ def test_only_new_steps_are_progress():
 
 @pytest.mark.parametrize("is_ssh", [True, False])
 def test_agent_has_time_to_load_when_its_machine_returns(is_ssh):
-    launcher = Mock(_backend=Mock(persistent=is_ssh), _dead_s=0.8, _wait=Mock(process_start_s=20))
+    launcher = Mock(_backend=Mock(persistent=is_ssh), _dead_s=0.8, _start_watch=Mock(wait=Mock(process_start_s=20)))
     assert RemoteSupervisor._pings_limit(launcher, Mock(address="")) > 80
     assert RemoteSupervisor._pings_limit(launcher, Mock(address="10.0.0.1")) == MISSED_PINGS_LIMIT

@@ -17,4 +17,5 @@ disk_writer     writes durable files in a thread
 dir_lock        the lock on either directory
 logfile         `launcher.log`
 log_follower    reads the new lines of a log that may be rotated
+start_logs      finds the nodes that report that they lack their data
 """

@@ -137,7 +137,7 @@ class RemoteSupervisor(Supervisor):
                 "the cluster is still running: to change its settings, reattach with the old ones and stop it first",
                 exit_status=2,
             )
-        previous = cleanup.enter_context(open_data_dir(self.spec, self._data_lock))
+        previous = cleanup.enter_context(open_data_dir(self.spec, self._files.data_lock))
         self._is_new = locations is None or self.spec.fresh
         self._locations = replace(locations, remote=self._remote) if locations else DataLocations(self._remote)
         if locations and self.spec.fresh:
@@ -162,7 +162,7 @@ class RemoteSupervisor(Supervisor):
 
         def start_nodes() -> None:
             if self.phase == "starting":
-                self._wait = self._new_wait()  # the time in Slurm's queue does not count
+                self._start_watch.wait = self._new_wait()  # the time in Slurm's queue does not count
                 self.nodes.start_all(previous)
 
         self.announce(f"requesting machines ({self._remote.on})")
@@ -184,14 +184,13 @@ class RemoteSupervisor(Supervisor):
 
     def _new_wait(self) -> StartWait:
         # The managers wait for the last leader and then for the last nodes, whose timers may have been longer.
-        last = previous_cluster(str(self._data_dir)) if self._is_resuming else None
+        last = previous_cluster(str(self._data_dir)) if self.is_resuming else None
         last_ms = last["settings"].get("dead_ms", 0) if last else 0
         timers_s = 3 * max(self._dead_s, last_ms / 1000)
-        return StartWait(time.monotonic(), self.spec.start_timeout_s, is_resuming=self._is_resuming, timers_s=timers_s)
+        return StartWait(time.monotonic(), self.spec.start_timeout_s, is_resuming=self.is_resuming, timers_s=timers_s)
 
-    @property
     def _slack_s(self) -> float:
-        return min(self._wait.process_start_s, SLACK_LIMIT_S)
+        return min(self._start_watch.wait.process_start_s, SLACK_LIMIT_S)
 
     def _enter_running(self) -> None:
         super()._enter_running()
@@ -208,13 +207,12 @@ class RemoteSupervisor(Supervisor):
         # A failed start must not stop the processes that it found running, so disconnect first.
         if self._reattaching:
             self._disconnect_all()
-        self._loop.call_later(STOP_TIMEOUT_S + 2 * self._slack_s, self._disconnect_all)
+        self._loop.call_later(STOP_TIMEOUT_S + 2 * self._slack_s(), self._disconnect_all)
         super().stop(reason, announce=announce)
 
-    def _stop_all_nodes(self) -> None:
-        super()._stop_all_nodes()
+    def _on_nodes_stopping(self) -> None:
         for machine in [machine for machine in self._machines if not machine.is_closing]:
-            machine.release(self._slack_s)
+            machine.release(self._slack_s())
 
     def _disconnect_all(self) -> None:
         for machine in self._machines:
@@ -241,7 +239,7 @@ class RemoteSupervisor(Supervisor):
             return {}
         if self.phase == "running":
             self._locations_content = Content(self._locations.to_json(self._data_dir))
-        return spec_files(self.spec, self._members, formed=True, resizing=self._is_resizing) | {
+        return spec_files(self.spec, self._files.members, formed=True, resizing=self._is_resizing) | {
             self._data_dir / LOCATIONS_FILE: self._locations_content
         }
 
@@ -308,7 +306,7 @@ class RemoteSupervisor(Supervisor):
 
     def on_agent_ready(self, machine: AgentLink) -> None:
         """Send a configured agent the secret, and start its processes."""
-        self._wait.record_ready(f"agent of {machine.name}", time.monotonic())
+        self._start_watch.wait.record_ready(f"agent of {machine.name}", time.monotonic())
         self._backend.record_success(machine.host.name)
         if self._swap_if_occupied(machine):
             return
@@ -367,7 +365,7 @@ class RemoteSupervisor(Supervisor):
         if machine.address:
             return max(MISSED_PINGS_LIMIT, 2 * self._dead_s / TICK_S)
         # ssh exits if its host is silent, but srun does not.
-        load_s = LOAD_S if self._backend.persistent else 5 * self._wait.process_start_s
+        load_s = LOAD_S if self._backend.persistent else 5 * self._start_watch.wait.process_start_s
         return max(MISSED_PINGS_LIMIT, load_s / TICK_S)
 
     def _drop_unresponsive(self, machine: AgentLink) -> None:
@@ -495,7 +493,7 @@ class RemoteSupervisor(Supervisor):
 
     def _on_manager_exit(self, child: Process, how: str) -> None:
         del self._manager_processes[child.name]
-        can_do_without = self._is_resuming and bool(self._manager_processes)
+        can_do_without = self.is_resuming and bool(self._manager_processes)
         if self.phase == "starting" and not can_do_without:
             self._fail_on_early_exit(child, how)
         elif child.endpoint is None:

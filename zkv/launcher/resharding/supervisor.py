@@ -15,7 +15,7 @@ class PrivateSupervisor(LocalSupervisor):
     """Runs the spec's `private_nodes`, and stores no options. Its parent has checked and locked the data directory."""
 
     def _prepare(self, cleanup: ExitStack) -> dict[str, NodeTraits]:
-        self._data_lock = None
+        self._files.data_lock = None
         work_dir = Path(self.spec.secret).parent
         cleanup.enter_context(closing(DirectoryLock(work_dir))).take()
         cleanup.callback(self._close_port)
