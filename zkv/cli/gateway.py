@@ -179,8 +179,10 @@ def _split_address(bind: str) -> tuple[str, int]:
     host, _, port = bind.rpartition(":")
     is_bracketed = host.startswith("[") and host.endswith("]")
     host = host[1:-1] if is_bracketed else host
-    is_port = port.isascii() and port.isdigit() and len(port) <= 5 and int(port) <= 65535
-    if not host or not is_port or (":" in host and not is_bracketed):
+    is_number = port.isascii() and port.isdigit()
+    is_port = is_number and len(port) <= 5 and int(port) <= 65535
+    lacks_brackets = ":" in host and not is_bracketed
+    if not host or not is_port or lacks_brackets:
         raise SettingError(f"invalid --bind {bind!r}: use HOST:PORT, such as 127.0.0.1:6379 or [::1]:6379")
     return host, int(port)
 

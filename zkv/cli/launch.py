@@ -260,10 +260,10 @@ def stop(yes: bool, run_dir: Path | None) -> None:
         data_dir = None
     if not yes and data_dir is None and sys.stdin.isatty():
         reply = call_launcher(run_dir, do="status")
-        if reply["phase"] == "running" and (
-            held := describe_key_count(reply["status"]["manager"]["endpoint"], launcher_secret(run_dir))
-        ):
-            confirm_or_exit(f"Stop {where}, which holds {held}?", yes=yes)
+        if reply["phase"] == "running":
+            held = describe_key_count(reply["status"]["manager"]["endpoint"], launcher_secret(run_dir))
+            if held:
+                confirm_or_exit(f"Stop {where}, which holds {held}?", yes=yes)
     outcome = call_launcher(run_dir, do="stop", until_gone=True, timeout_s=_STOP_TIMEOUT_S)
     unreached = outcome.get("unreached")
     if outcome.get("killed"):

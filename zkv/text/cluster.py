@@ -538,7 +538,9 @@ def spans(numbers: Sequence[int], shown: int = SHARDS_SHOWN) -> str:
         else:
             found.append([number, number])
     texts = [_span(first, last) for first, last in found[:shown]]
-    return ", ".join(texts + ["…"] * (len(found) > shown))
+    if len(found) > shown:
+        texts.append("…")
+    return ", ".join(texts)
 
 
 def _span(first: int, last: int) -> str:

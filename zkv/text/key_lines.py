@@ -30,7 +30,8 @@ def key_text(key: Key) -> str:
     if isinstance(key, tuple):
         return repr(key) if _is_visible(repr(key), encoding) else ascii(key)
     text = key if isinstance(key, str) else key.decode(errors="surrogateescape")
-    if text and text == text.strip() and _is_visible(text, encoding) and not _QUOTED.fullmatch(text):
+    is_legible = text != "" and text == text.strip() and _is_visible(text, encoding)
+    if is_legible and not _QUOTED.fullmatch(text):
         return text
     if isinstance(key, bytes):
         return "b'" + "".join(_escaped(chr(byte), "ascii", 0xFF) for byte in key) + "'"
@@ -47,7 +48,11 @@ def _escaped(character: str, encoding: str, highest_byte: int) -> str:
     if character not in " '\"" and _is_visible(character, encoding):
         return character
     code = ord(character)
-    return f"\\x{code:02x}" if code <= highest_byte else f"\\u{code:04x}" if code <= 0xFFFF else f"\\U{code:08x}"
+    if code <= highest_byte:
+        return f"\\x{code:02x}"
+    if code <= 0xFFFF:
+        return f"\\u{code:04x}"
+    return f"\\U{code:08x}"
 
 
 def parse_key(line: str) -> str | bytes:
@@ -72,13 +77,18 @@ def keys_in(data: bytes, *, is_json: bool, of_tuples: bool = False) -> list[Key]
     except UnicodeDecodeError as error:
         raise UsageError(f"standard input is not valid text at byte {error.start}: save it as UTF-8") from None
     keys: list[Key] = []
-    parse = _key_of_json if is_json else parse_tuple if of_tuples else parse_key
+    parse_text = parse_tuple if of_tuples else parse_key
+    parse = _key_of_json if is_json else parse_text
     for number, line in enumerate(re.split("\r?\n", text), 1):
         try:
             if line:
                 keys.append(parse(line))
         except (ValueError, TypeError, KeyError, RecursionError, UsageError):
-            source = "zkv keys" + " --tuple" * of_tuples + " --json" * is_json
+            source = "zkv keys"
+            if of_tuples:
+                source += " --tuple"
+            if is_json:
+                source += " --json"
             raise UsageError(
                 f"invalid key on line {number} of standard input, {line[:60]!r}: use the format of `{source}`"
             ) from None

@@ -53,8 +53,8 @@ def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
     health = status["health"]
     if status["reading"]:
         yield f"wait until the nodes have replayed their WALs; {_WATCH}"
-    elif diverged := status.get("diverged"):
-        yield _diverged_step(status, diverged)
+    elif status.get("diverged"):
+        yield _diverged_step(status, status["diverged"])
     elif shown_health(status) == "starting":
         yield f"wait until the nodes have started; {_WATCH}"
     elif status["recovery"] and health == "forming":
@@ -135,8 +135,8 @@ def _lost_shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
     with_data = _stopped_with_data(status)
     if status.get("stale_copies"):
         yield from _adoption_steps(status, absent_disks(status))
-    elif offering := status.get("offering"):
-        yield describe_offers(offering)
+    elif status.get("offering"):
+        yield describe_offers(status["offering"])
     elif status["awaited"]:
         awaited = {node["name"] for node in status["awaited"]} - _returning(status)
         if awaited:

@@ -18,7 +18,7 @@ REDRAW_S: Final = 0.3
 
 def table(caption: str, head: Sequence[str], rows: Iterable[Sequence[object]], link: str | None = None) -> str:
     cells = ["".join(f"<td>{escape(str(cell))}</td>" for cell in row) for row in rows]
-    more = f"… and {len(cells) - MAX_ROWS:,} more" * (len(cells) > MAX_ROWS)
+    more = f"… and {len(cells) - MAX_ROWS:,} more" if len(cells) > MAX_ROWS else ""
     lines = ["".join(f"<th>{name}</th>" for name in head), *cells[:MAX_ROWS]] if cells else []
     page = f' · <a href="{escape(link)}" target="_blank">Web page</a>' if link else ""
     return (
@@ -46,7 +46,8 @@ def progress_bar(label: str) -> Iterator[Callable[[int], None]]:
     """
     shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
     handle: Any = None
-    total, drawn_s = 1, now_ms() / 1000
+    total = 1
+    drawn_s = now_ms() / 1000
 
     def show(left: int) -> None:
         nonlocal handle, total, drawn_s

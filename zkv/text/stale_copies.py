@@ -35,7 +35,9 @@ def stale_copy_lines(copies: Sequence[Mapping[str, Any]]) -> list[str]:
         f"the newest copy of {counted(len(copy['shards']), 'lost shard')} is {describe_copy(copy)}"
         for copy in copies[:_COPIES_SHOWN]
     ]
-    return lines + ["`zkv status --json` lists the copies of further lost shards"] * (len(copies) > _COPIES_SHOWN)
+    if len(copies) > _COPIES_SHOWN:
+        lines.append("`zkv status --json` lists the copies of further lost shards")
+    return lines
 
 
 def absent_disks(status: Mapping[str, Any]) -> list[str]:

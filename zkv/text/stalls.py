@@ -26,9 +26,10 @@ _READ_LOG: Final = "read the log of {node}"
 def stall_lines(status: Mapping[str, Any]) -> list[str]:
     """Return a line for each stall."""
     found = stalls_in(status)
-    return [stall["text"] for stall in found[:LINES_SHOWN]] + ["further stalls are listed by `zkv status --json`"] * (
-        len(found) > LINES_SHOWN
-    )
+    lines = [stall["text"] for stall in found[:LINES_SHOWN]]
+    if len(found) > LINES_SHOWN:
+        lines.append("further stalls are listed by `zkv status --json`")
+    return lines
 
 
 def stall_steps(status: Mapping[str, Any]) -> list[str]:

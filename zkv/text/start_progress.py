@@ -60,7 +60,8 @@ class StartProgress:
             self._due_s = now_s + PATIENCE_S
 
     def _report(self, progress: str, now_s: float) -> None:
-        if now_s >= self._due_s and (line := f"starting: {progress}") != self._line:
+        line = f"starting: {progress}"
+        if now_s >= self._due_s and line != self._line:
             self._line = line
             self._due_s = now_s + INTERVAL_S
             with suppress(OSError):  # the terminal may have been closed

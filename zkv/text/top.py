@@ -43,7 +43,9 @@ def top_tables(top: Row) -> list[TopTable]:
     collections = [
         (*sizes(row), f"{row['items']:,}", row["kind"], row["node"], *_names(row)) for row in top["largest_collections"]
     ]
-    others = [{"namespace": OTHER_NAMESPACES, **top["other_namespaces"]}] * any(top["other_namespaces"].values())
+    others = []
+    if any(top["other_namespaces"].values()):
+        others.append({"namespace": OTHER_NAMESPACES, **top["other_namespaces"]})
     policy_head = ("quota", "eviction") if any("eviction" in row for row in top["namespaces"]) else ()
 
     def described(row: Row) -> tuple[str, ...]:
@@ -56,13 +58,15 @@ def top_tables(top: Row) -> list[TopTable]:
     users = [(_rate(row["operations_per_s"]), row["user"]) for row in top["users"]]
     count = len(size_head)
     names = ("namespace", "key")
-    return [
+    tables = [
         TopTable("Hottest keys", ("ops/s", "reads/s", "writes/s", *names), 3, hot),
         TopTable("Largest keys", (*size_head, "node", *names), count, values),
         TopTable("Largest collections", (*size_head, "items", "kind", "node", *names), count + 1, collections),
         TopTable("Namespaces", ("keys", *size_head, "ops/s", "namespace", *policy_head), count + 2, namespaces),
-        *[TopTable("Users", ("ops/s", "user"), 1, users)] * bool(users),
     ]
+    if users:
+        tables.append(TopTable("Users", ("ops/s", "user"), 1, users))
+    return tables
 
 
 def policy_cells(row: Row) -> tuple[str, str]:

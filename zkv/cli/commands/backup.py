@@ -107,8 +107,12 @@ def _forget(name: str | None, manager: str | None, timeout_s: float, json_: bool
     with open_admin_link(manager, timeout_s) as link:
         # A manager before release 0.4 knows neither backups nor this request.
         directories = link.ask("forget-backups", name=name)["forgotten"] if link.status().get("backups") else []
-    text = f"Forgot the backups to {', '.join(directories)}. A backup process that still runs will report again."
-    echo(as_json({"forgotten": directories}) if json_ else text if directories else "No such backups are known.")
+    if json_:
+        echo(as_json({"forgotten": directories}))
+    elif directories:
+        echo(f"Forgot the backups to {', '.join(directories)}. A backup process that still runs will report again.")
+    else:
+        echo("No such backups are known.")
 
 
 def _run_once(process: BackupProcess, schedule: BackupSchedule, json_: bool) -> None:
@@ -120,9 +124,11 @@ def _run_once(process: BackupProcess, schedule: BackupSchedule, json_: bool) -> 
         echo(f"Warning: `zkv status` does not show this backup, because {process.report_trouble}", err=True)
     if report.protected:
         echo(f"Warning: the cluster has lost data or shrunk since {report.newest_protected}, which is kept", err=True)
-    file = good and os.path.join(schedule.directory, good.file)
+    file = os.path.join(schedule.directory, good.file) if good else None
     if json_:
-        sizes = {"keys": good and good.keys, "bytes": good and good.bytes, "seconds": good and good.duration_s}
+        sizes: dict[str, float | None] = {"keys": None, "bytes": None, "seconds": None}
+        if good:
+            sizes = {"keys": good.keys, "bytes": good.bytes, "seconds": good.duration_s}
         print_result(as_json({"file": file, **sizes, "removed": process.removed, "error": report.error or None}))
     elif good:
         removed = f"{counted(len(process.removed), 'old backup')} removed"

@@ -129,7 +129,8 @@ def run_chaos_test(
                         figures["history_operations"] = run.write_history(file.write, show)
                     file.commit()
                 except OSError as error:
-                    kept, figures["history_error"] = True, error.strerror or str(error)
+                    kept = True
+                    figures["history_error"] = error.strerror or str(error)
             if kept:
                 figures["records"] = str(directory)
                 run.write_fault_log()

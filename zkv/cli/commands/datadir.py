@@ -105,7 +105,8 @@ def recover(path: Path, json_: bool) -> None:
     if json_:
         echo(as_json(result | {"actions": actions, "usable": is_usable}))
     else:
-        echo("\n".join(["Nothing was changed."] * (not actions) + _describe(result)))
+        heading = [] if actions else ["Nothing was changed."]
+        echo("\n".join(heading + _describe(result)))
     if not is_usable:
         raise click.exceptions.Exit(EXIT_FAULTS)
 
@@ -183,13 +184,17 @@ def _check_directory(path: Path) -> dict[str, Any]:
         links = {
             link: f"{link} is a link to {link.resolve()}, which was not copied: {COPY_ADVICE}" for link in uncopied
         }
-        links |= {data_dir / name: problem for name in found.absent if (problem := link_problem(data_dir / name))}
+        for name in found.absent:
+            problem = link_problem(data_dir / name)
+            if problem:
+                links[data_dir / name] = problem
         faults += links.values()
+        has_all_shards = bool(found.shards) and not found.missing and not found.incomplete
         result |= {
             "kind": "cluster",
             "keys": found.keys,
             "shards": found.shards,
-            "complete": bool(found.shards) and not found.missing and not found.incomplete and not uncopied,
+            "complete": has_all_shards and not uncopied,
             "faulty_links": list(map(str, links)),
             "incomplete_shards": list(found.incomplete),
             "missing_shards": list(found.missing),

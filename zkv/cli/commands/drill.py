@@ -144,7 +144,9 @@ def run_drill(
         canary = Canary(kv, 2 * HEAL_TIMEOUT_S)
         stack.callback(canary.stop)
         time.sleep(BASELINE_S)
-        baseline_ms, canary.longest_ms, started_s = canary.longest_ms, 0.0, time.monotonic()
+        baseline_ms = canary.longest_ms
+        canary.longest_ms = 0.0
+        started_s = time.monotonic()
         with ExitStack() as fault_scope:
             with fault_lock(kv):
                 node = choose_target(link.status(), node["name"], by)  # check again under the lock

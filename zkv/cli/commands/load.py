@@ -192,7 +192,8 @@ def load(
         seconds = time.monotonic() - started_s
         if selection.is_partial and done.left_out == contents.keys:
             warning = f"the selection matches nothing: {_describe_contents(dump, selection)}"
-        elif preview and contents.has_collections and (late := done.kept - preview.outcome.kept) > 0:
+        elif preview and contents.has_collections and done.kept > preview.outcome.kept:
+            late = done.kept - preview.outcome.kept
             warning = (
                 f"programs created {counted(late, 'key')} during the load, so the items that the dump may have in "
                 "them were not restored: to get those, load the dump into an unused namespace with --into NAME"
@@ -271,7 +272,8 @@ def _parse_selection(
 
     if prefix and (keys or queues):
         raise click.UsageError("--prefix cannot be combined with --key or --queue: run one load for each")
-    if of_bytes and (of_tuples or not (prefix or keys)):
+    has_strings = (prefix or keys) and not of_tuples
+    if of_bytes and not has_strings:
         raise click.UsageError("--bytes needs --key or --prefix, and cannot be combined with --tuple")
     if keys or queues:
         named = [checked_key(parse(text)) for text in keys] + [QueueKeys(name).collection for name in queues]
@@ -285,13 +287,18 @@ def _require_keys(dump: _Dump, selection: Selection) -> None:
     """Raise UsageError if the dump lacks a key that was asked for by name."""
     from zkv.dump.load_batches import missing_keys
 
-    if selection.keys and (missing := missing_keys(dump.rewind(), dump.contents, selection)):
-        raise UsageError(f"nothing matches {_describe_keys(missing)}: {_describe_contents(dump, selection)}")
+    if selection.keys:
+        missing = missing_keys(dump.rewind(), dump.contents, selection)
+        if missing:
+            raise UsageError(f"nothing matches {_describe_keys(missing)}: {_describe_contents(dump, selection)}")
 
 
 def _describe_keys(keys: Collection[str | bytes]) -> str:
     names = sorted(name_of(key).describe() for key in keys)
-    return ", ".join(names[:KEYS_SHOWN]) + f" and {len(names) - KEYS_SHOWN} more" * (len(names) > KEYS_SHOWN)
+    text = ", ".join(names[:KEYS_SHOWN])
+    if len(names) > KEYS_SHOWN:
+        text += f" and {len(names) - KEYS_SHOWN} more"
+    return text
 
 
 def _describe_contents(dump: _Dump, selection: Selection) -> str:
@@ -301,7 +308,9 @@ def _describe_contents(dump: _Dump, selection: Selection) -> str:
     where = f"the namespace {selection.namespace!r}" if selection.namespace else "the keys outside namespaces"
     text = f"searched {where}; the namespaces in {dump.file} are {describe_namespaces(dump.contents.namespaces)}"
     has_others = dump.contents.namespaces.keys() - {selection.namespace or ""}
-    return text + ", of which --namespace selects one" * bool(has_others)
+    if has_others:
+        text += ", of which --namespace selects one"
+    return text
 
 
 def _source_namespace(file: str, contents: DumpSummary, namespace: str | None, into: str | None) -> str | None:
@@ -385,7 +394,8 @@ def _lack_of_room(dump: _Dump, selection: Selection, manager: str, timeout_s: fl
 
 def _shortfall(selection: Selection, done: Loaded, evictions: Evictions) -> str | None:
     """Say what was asked for and is not back, or return None."""
-    if selection.keys and (skipped := done.expired + done.coordination):
+    skipped = done.expired + done.coordination
+    if selection.keys and skipped:
         return f"it has skipped {counted(skipped, 'key')} of those that you named"
     if evictions.missing:
         return f"the cluster lacks {counted(evictions.missing, 'key')} of those that were loaded"
@@ -394,7 +404,10 @@ def _shortfall(selection: Selection, done: Loaded, evictions: Evictions) -> str 
 
 def _confirm(manager: str, preview: Preview, in_place: Sequence[str | bytes]) -> None:
     """On a terminal, ask whether to load into a cluster that is in use, and exit if the user declines."""
-    if sys.stdin.isatty() and preview.outcome.keys and ((held := describe_key_count(manager)) or preview.rewound):
+    if not sys.stdin.isatty() or not preview.outcome.keys:
+        return
+    held = describe_key_count(manager)
+    if held or preview.rewound:
         for line in warning_lines(preview):
             echo(line)
         for key in in_place:
@@ -423,13 +436,15 @@ def _load(
             why = "the manager cannot raise the epochs that far, or runs an earlier release"
             why = "raising the epochs needs the cluster's own secret" if isinstance(error, AccessDenied) else why
             echo(f"Warning: fencing tokens may be lower than those of the dumped cluster: {why}", err=True)
-    parts = (
-        "from standard input" if dump.file == STDIO else f"from {os.path.abspath(dump.file)}",
-        f"namespace {selection.namespace!r}" * (selection.into is not None),
-        f"prefix {name_of(selection.prefix).key!r}" * bool(selection.prefix),
-        f"only {_describe_keys(selection.keys)}" * bool(selection.keys),
-        "if absent" * if_absent,
-    )
+    parts = ["from standard input" if dump.file == STDIO else f"from {os.path.abspath(dump.file)}"]
+    if selection.into is not None:
+        parts.append(f"namespace {selection.namespace!r}")
+    if selection.prefix:
+        parts.append(f"prefix {name_of(selection.prefix).key!r}")
+    if selection.keys:
+        parts.append(f"only {_describe_keys(selection.keys)}")
+    if if_absent:
+        parts.append("if absent")
     namespace = selection.namespace if selection.into is None else selection.into
     with (
         Client(manager, timeout_s=timeout_s) as kv,
@@ -488,7 +503,12 @@ def _open_dump(file: str) -> Any:
 
 def _describe_skipped(selection: Selection, done: Loaded) -> str:
     """Return the end of a summary, which counts the keys that are not written."""
-    outside = "not selected" if selection.keys else "outside the prefix" if selection.prefix else "in other namespaces"
+    if selection.keys:
+        outside = "not selected"
+    elif selection.prefix:
+        outside = "outside the prefix"
+    else:
+        outside = "in other namespaces"
     skipped = [
         f"{number} {what}"
         for number, what in (

@@ -116,8 +116,10 @@ def set_(
         namespaces = NamespaceAdmin(link, timeout)
         old = namespaces.policy_of(name)
         new = old._replace(**changes)
-        if not yes and _is_stricter(old, new) and (warning := _warning_about(name, new, namespaces.listing())):
-            confirm_or_refuse(warning, yes=yes, json_=json_)
+        if not yes and _is_stricter(old, new):
+            warning = _warning_about(name, new, namespaces.listing())
+            if warning:
+                confirm_or_refuse(warning, yes=yes, json_=json_)
         with reporting_change(1, "policy", "changed", json_):
             unconfirmed = namespaces.change(name, changes)
         lagging = namespaces.still_up(unconfirmed)

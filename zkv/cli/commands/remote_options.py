@@ -75,7 +75,8 @@ def build_remote(
         on = f"ssh:{Path(os.path.expanduser(on[4:])).absolute()}"
     if state:
         Etcd(state)
-    directory = previous.directory if previous else HOME * is_ssh
+    default_directory = HOME if is_ssh else ""
+    directory = previous.directory if previous else default_directory
     if data_dir is not None:
         directory = data_dir if data_dir.startswith("~") else os.path.abspath(data_dir)
     if durability == "none":

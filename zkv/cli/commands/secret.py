@@ -76,11 +76,13 @@ def client(file: str, read_only: bool) -> None:
     if file == "-":
         echo(one_line_of(derived))
         return
-    if os.path.exists(file) and ((existing := read_secrets(file)[0]).user or existing.role != role):
-        advice = {MEMBER: "", CLIENT: ", or omit --read-only", READER: ", or pass --read-only"}[existing.role]
-        if existing.user:
-            advice = f", or renew it with `zkv admin user export {existing.user} --output {file}`"
-        raise UsageError(f"{file} holds {existing.description}: choose another file{advice}")
+    if os.path.exists(file):
+        existing = read_secrets(file)[0]
+        if existing.user or existing.role != role:
+            advice = {MEMBER: "", CLIENT: ", or omit --read-only", READER: ", or pass --read-only"}[existing.role]
+            if existing.user:
+                advice = f", or renew it with `zkv admin user export {existing.user} --output {file}`"
+            raise UsageError(f"{file} holds {existing.description}: choose another file{advice}")
     write_secrets(file, derived, replace=True)
     print_result(
         f"created {file}, which lets clients {'read' if read_only else 'read and write'}: set ZKV_SECRET_FILE={file}"

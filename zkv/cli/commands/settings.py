@@ -71,7 +71,7 @@ def set_settings(manager: str | None, timeout: float, json_: bool, yes: bool, **
                 new = new.amended(link.change_settings(changes))
             nodes = _wait_for_nodes(link, timeout)
     values = {name: getattr(new, name) for name in LIVE}
-    own_limits = {node["name"]: limit for node in nodes if (limit := node.get("own_limit_bytes")) is not None}
+    own_limits = {node["name"]: node["own_limit_bytes"] for node in nodes if node.get("own_limit_bytes") is not None}
     unconfirmed = [node["name"] for node in nodes if changes and node["has_settings"] is None]
     show = print_result if changes else echo
     if json_:

@@ -405,7 +405,8 @@ def start(
         kept = data_dir_to_resume(last, directory, restore=restore)
     on = settings["on"]
     if on:
-        if secure is False or shard_map or manager_restart is False or respawn is False:
+        is_unsupervised = manager_restart is False or respawn is False
+        if secure is False or shard_map or is_unsupervised:
             raise click.UsageError(
                 "--no-secure, --shard-map, --no-respawn and --no-manager-restart cannot be used with --on"
             )
@@ -426,7 +427,7 @@ def start(
         ports={name: settings[name] for name in PORT_OPTIONS if settings[name] is not None},
         manager_restart=manager_restart,
         respawn=respawn,
-        autoscale=False if no_autoscale else None if autoscale is None else Autoscale.parse(autoscale, **times),
+        autoscale=False if no_autoscale else _parse_autoscale(autoscale, times),
         autoscale_times={name: seconds for name, seconds in times.items() if was_given(context, name)},
         shard_map=False if no_shard_map else shard_map,
         web=False if web is False else web_flags(bool(web), allow_changes, allow_faults),
@@ -461,7 +462,8 @@ def start(
     )
     spec = built.spec
     notes = start_notes(built, options, last, has_data_dir=bool(data_dir))
-    if kept and not fresh and built.previous is None and was_last_used(kept, directory):
+    is_new_cluster = not fresh and built.previous is None
+    if kept and is_new_cluster and was_last_used(kept, directory):
         notes.insert(0, NEW_CLUSTER.format(data_dir=kept))
 
     def ready(status: dict[str, Any]) -> None:
@@ -542,6 +544,10 @@ def _resolve_remote(
     remote = build_remote(given, data_dir, durability, places.remote if places and not fresh else None)
     size = create_backend(remote).size()
     return remote, size if fresh or previous_cluster(kept) is None else None, fresh
+
+
+def _parse_autoscale(text: str | None, times: dict[str, float]) -> Autoscale | None:
+    return None if text is None else Autoscale.parse(text, **times)
 
 
 def _parse_weights(text: str) -> tuple[float, ...]:

@@ -50,8 +50,10 @@ def _inheritance_notes(built: BuiltSpec, options: Options) -> list[str]:
     previous = built.previous or {}
     if options.port is None and previous.get("options", {}).get("port") == 0 and built.spec.port:
         notes.append(f"Note: --port 0 is not kept, and the manager listens on port {built.spec.port}.")
-    if not built.spec.bind and (last_bind := previous.get("options", {}).get("bind")):
-        notes.append(f"Note: --bind {last_bind} is not kept, so the cluster listens only on loopback.")
+    if not built.spec.bind:
+        last_bind = previous.get("options", {}).get("bind")
+        if last_bind:
+            notes.append(f"Note: --bind {last_bind} is not kept, so the cluster listens only on loopback.")
     if previous and "options" not in previous:
         notes.append(
             "Note: this data has no record of --respawn, --no-manager-restart, --autoscale, --web and --port. "

@@ -170,7 +170,10 @@ def ready(manager: str | None, timeout: float, json_: bool, name: str | None, ig
                 why = f"{name} is not up, or is being drained"
             elif is_well and not _replies(link, named[0]):
                 why = f"{name} does not reply at {named[0]['endpoint']}, although the manager still lists it as up"
-    echo(as_json({"ready": not why, "why": why}) if json_ else f"not ready: {why}" if why else "ready")
+    if json_:
+        echo(as_json({"ready": not why, "why": why}))
+    else:
+        echo(f"not ready: {why}" if why else "ready")
     raise click.exceptions.Exit(EXIT_UNAVAILABLE if why else 0)
 
 
@@ -222,24 +225,20 @@ def slow(manager: str | None, timeout: float, json_: bool, limit: int) -> None:
     ]
     slowest = sorted(known, key=lambda request: -request["took_ms"])[:limit]
     has_users = any(request["user"] for request in slowest)
-    rows = [
-        (
-            round(request["took_ms"], 1),
-            round(request["waited_ms"], 1),
-            round(request["ago_ms"] / 1000),
-            request["node"],
-            *[request["user"] or ""] * has_users,
-            request["op"],
-            request["keys"],
-            request["namespace"] or (NO_NAMESPACE if request["label"] else ""),
-            request["label"],
-        )
-        for request in slowest
-    ]
-    head = "took ms", "waited ms", "s ago", "node", *["user"] * has_users, "op", "keys", "namespace", "first key"
-    text = table(head, rows)
-    nothing = "no requests in the last five minutes" if reports else "no node replied"
-    echo(as_json(slowest) if json_ else text if rows else nothing)
+    rows = []
+    for request in slowest:
+        times = round(request["took_ms"], 1), round(request["waited_ms"], 1), round(request["ago_ms"] / 1000)
+        user = [request["user"] or ""] if has_users else []
+        namespace = request["namespace"] or (NO_NAMESPACE if request["label"] else "")
+        rows.append((*times, request["node"], *user, request["op"], request["keys"], namespace, request["label"]))
+    user_head = ["user"] if has_users else []
+    head = "took ms", "waited ms", "s ago", "node", *user_head, "op", "keys", "namespace", "first key"
+    if json_:
+        echo(as_json(slowest))
+    elif rows:
+        echo(table(head, rows))
+    else:
+        echo("no requests in the last five minutes" if reports else "no node replied")
 
 
 @click.command(

@@ -180,8 +180,10 @@ def export(manager: str | None, timeout: float, json_: bool, name: str, output: 
     from zkv.runtime.transport.secret import read_secrets, write_secrets
 
     exists = os.path.exists(output)
-    if exists and (existing := read_secrets(output)[0]).user != name:
-        raise UsageError(f"{output} holds {existing.description}: choose another file")
+    if exists:
+        existing = read_secrets(output)[0]
+        if existing.user != name:
+            raise UsageError(f"{output} holds {existing.description}: choose another file")
     with _users(manager, timeout) as users:
         found = users.find(name)
         write_secrets(output, users.secrets_of(found), replace=exists)

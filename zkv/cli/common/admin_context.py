@@ -28,8 +28,10 @@ are retried until --timeout.
 def _use_url_timeout(ctx: click.Context, _: click.Parameter, url: str | None) -> str | None:
     """Make `timeout_s` in the URL the default of --timeout."""
     with suppress(SettingError):  # `resolve_manager` reports the error if the command needs a cluster
-        if url and (timeout_s := parse_location(url).timeout_s) is not None:
-            ctx.default_map = {"timeout": timeout_s}
+        if url:
+            timeout_s = parse_location(url).timeout_s
+            if timeout_s is not None:
+                ctx.default_map = {"timeout": timeout_s}
     return url
 
 

@@ -36,13 +36,19 @@ NAMESPACES_SHOWN: Final = 20
 
 def namespace_option(name: str, help: str) -> Callable[[Any], Any]:
     """Return an option that takes the name of a namespace, or the empty string."""
-    return click.option(name, metavar="NAME", callback=lambda _, __, text: text and checked_namespace(text), help=help)
+
+    def check(_: click.Context, __: click.Parameter, text: str | None) -> str | None:
+        return checked_namespace(text) if text else text
+
+    return click.option(name, metavar="NAME", callback=check, help=help)
 
 
 def resolve_managers_for(named: str | None, namespace: str | None, *, changes_keys: bool = False) -> str:
     """Do what `resolve_manager` does, but accept a URL that names the only namespace that the command uses."""
-    if namespace and (location := resolve_location(named)).namespace == namespace:
-        return location.managers
+    if namespace:
+        location = resolve_location(named)
+        if location.namespace == namespace:
+            return location.managers
     return resolve_manager(named, changes_keys=changes_keys)
 
 
@@ -106,4 +112,6 @@ def describe_namespaces(keys: Mapping[str, int]) -> str:
     """Return the largest namespaces of a dump with their numbers of keys, as text."""
     largest = sorted(keys, key=lambda name: -keys[name])[:NAMESPACES_SHOWN]
     parts = [f"{one_line(name) or '(none)'} ({counted(keys[name], 'key')})" for name in sorted(largest)]
-    return ", ".join(parts + [f"and {len(keys) - len(parts)} more"] * (len(keys) > len(parts))) or "no keys"
+    if len(keys) > len(parts):
+        parts.append(f"and {len(keys) - len(parts)} more")
+    return ", ".join(parts) or "no keys"

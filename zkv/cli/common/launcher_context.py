@@ -70,7 +70,8 @@ def process_table(status: dict[str, Any], *, with_state: bool) -> str:
     rows = [*status.get("managers", [{"name": MANAGER, **status["manager"]}]), *status["nodes"]]
     rows = [{"state": "up" if row["up"] else "dead"} | row for row in rows]
     where = [name for name in ("host", "job") if any(row.get(name) for row in rows)]
-    head = ("name", *where, "pid", *["state"] * with_state, "endpoint")
+    state = ["state"] if with_state else []
+    head = ("name", *where, "pid", *state, "endpoint")
     labels = {"web": "Web page", "gateway": "Redis clients"}
     urls = "".join(f"\n{label}: {status[name]['address']}" for name, label in labels.items() if name in status)
     namespace = status.get("gateway", {}).get("namespace")
@@ -80,4 +81,5 @@ def process_table(status: dict[str, Any], *, with_state: bool) -> str:
     if backups:
         process = f"pid {backups['pid']}" if backups["pid"] else "the process is being restarted"
         urls += f"\nBackups: {backups['directory']} ({process})"
-    return table(head, [tuple(str(row[name] or "-") for name in head) for row in rows]) + (urls and f"\n{urls}")
+    text = table(head, [tuple(str(row[name] or "-") for name in head) for row in rows])
+    return f"{text}\n{urls}" if urls else text

@@ -72,7 +72,7 @@ def _describe_kept(preview: Preview, outcome: str) -> list[str]:
         "deleted, copying them would duplicate them. Only if they are missing, load the dump with --into NAME, and "
         "copy them from that unused namespace"
     )
-    return lines + [advice] * bool(lines)
+    return [*lines, advice] if lines else []
 
 
 def _title(key: Key, kind: int) -> str:
@@ -90,8 +90,9 @@ def _describe_rewound(rewound: Rewound, be: str) -> str:
     lengths = f"{title} ({counted(rewound.length, *nouns)} in the cluster, {rewound.dumped_length or 0} in the dump)"
     if rewound.dumped_length is None:
         return f"{lengths}: all its {nouns[1]} {be} deleted, because the dump has another kind of value"
-    effects = [f"newer {nouns[1]} {be} deleted"] * rewound.exists
-    effects += [f"jobs completed since the dump {be} queued again"] * (rewound.kind == QUEUE)
+    effects = [f"newer {nouns[1]} {be} deleted"] if rewound.exists else []
+    if rewound.kind == QUEUE:
+        effects.append(f"jobs completed since the dump {be} queued again")
     return f"{lengths}: {', and '.join(effects)}"
 
 

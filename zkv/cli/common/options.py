@@ -246,7 +246,8 @@ def resolve_location(named: str | None) -> Location:
     location = find_location(named if is_flag else None)
     check_managers(location.managers)
     ctx = click.get_current_context(silent=True)
-    if ctx is not None and is_flag and location.secret is not None and not _is_flag(ctx, "secret"):
+    has_own_secret = is_flag and location.secret is not None
+    if ctx is not None and has_own_secret and not _is_flag(ctx, "secret"):
         _export_secret(ctx, None, location.secret)
     return location
 
@@ -281,7 +282,7 @@ def _export_secret(ctx: click.Context, _: click.Parameter | None, path: str | No
     """Export --secret to the environment while the command runs, so that its clients and child processes use it."""
     if path is not None:
         previous = os.environ.get(SECRET_ENV)
-        os.environ[SECRET_ENV] = path and os.path.abspath(os.path.expanduser(path))
+        os.environ[SECRET_ENV] = os.path.abspath(os.path.expanduser(path)) if path else ""
         ctx.call_on_close(
             lambda: os.environ.pop(SECRET_ENV) if previous is None else os.environ.update({SECRET_ENV: previous})
         )
@@ -405,7 +406,7 @@ def _expand_home(_: click.Context, __: click.Parameter, value: str | None) -> st
     """Expand `~` in a setting that is a path, or `sqlite:` and a path."""
     if value is None:
         return None
-    scheme = "sqlite:" * value.startswith("sqlite:")
+    scheme = "sqlite:" if value.startswith("sqlite:") else ""
     return scheme + _expanded(value.removeprefix(scheme))
 
 

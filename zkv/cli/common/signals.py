@@ -58,7 +58,8 @@ def exit_on_signal(remark: Callable[[], str] = str) -> Iterator[None]:
     hook = sys.unraisablehook
     sys.unraisablehook = on_unraisable
     # Signals that are ignored, for example by nohup, stay ignored.
-    previous = {each: found for each in _EXIT_SIGNALS if (found := signal.getsignal(each)) is not signal.SIG_IGN}
+    handlers = {each: signal.getsignal(each) for each in _EXIT_SIGNALS}
+    previous = {each: handler for each, handler in handlers.items() if handler is not signal.SIG_IGN}
     try:
         for each in previous:
             signal.signal(each, on_signal)

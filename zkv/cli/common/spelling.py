@@ -54,7 +54,8 @@ def hints_as_typed(message: str) -> str:
 def examples_as_typed(text: str) -> str:
     """Respell the commands in a help text, and keep the comments to the right of its examples aligned."""
     lines = text.split("\n")
-    rows = {n: found for n, line in enumerate(lines) if (found := re.fullmatch(r"(.*zkv-.*?\S)( {2,})(\S.*)", line))}
+    matches = [re.fullmatch(r"(.*zkv-.*?\S)( {2,})(\S.*)", line) for line in lines]
+    rows = {n: found for n, found in enumerate(matches) if found}
     shift = max([0, *(len(_respell_programs(row[1])) + 2 - row.start(3) for row in rows.values())])
     for n, row in rows.items():
         lines[n] = _respell_programs(row[1]).ljust(row.start(3) + shift) + row[3]

@@ -54,7 +54,8 @@ class Time(click.ParamType):  # type: ignore[type-arg]  # generic only since cli
 
     def _parse(self, text: str) -> float:
         with suppress(ValueError):
-            if not math.isnan(number := float(text)):
+            number = float(text)
+            if not math.isnan(number):
                 return number
         with suppress(SettingError):
             return float(f"{parse_duration(text) / self._unit_s:.14g}")  # without the rounding error of the division

@@ -104,8 +104,9 @@ def _describe_options(ctx: click.Context, variables: set[str]) -> Iterator[str]:
                 yield f"{mistaken} is ignored, because this process does not read it: use {variable} or {flag}"
         elif variable in variables and _is_overridden(ctx, option):
             yield f"{variable} is ignored, because the command line has {flag}"
-        elif (needed := _NEEDS.get(name)) in options and not ctx.params[needed]:
-            yield f"{flag}{f' ({variable})' * bool(option.envvar)} has no effect without {options[needed].opts[0]}"
+        elif _NEEDS.get(name) in options and not ctx.params[_NEEDS[name]]:
+            label = f"{flag} ({variable})" if option.envvar else flag
+            yield f"{label} has no effect without {options[_NEEDS[name]].opts[0]}"
 
 
 def _is_overridden(ctx: click.Context, option: click.Parameter) -> bool:

@@ -49,7 +49,8 @@ def _key_arguments(command: Callable[..., Any]) -> Callable[..., Any]:
 
 def _collect_keys(context: ClientContext, options: dict[str, Any]) -> list[Key]:
     """Return the keys that are given as arguments or on standard input."""
-    if bool(options["keys"]) + options["stdin"] + options["stdin_json"] != 1:
+    sources = [bool(options["keys"]), options["stdin"], options["stdin_json"]]
+    if sources.count(True) != 1:
         raise click.UsageError("pass exactly one of KEY..., --stdin and --stdin-json")
     keys = list(map(context.key, options["keys"]))
     if not keys:

@@ -32,7 +32,7 @@ class _Collection(NamedTuple):
     items: list[Any]
 
     def __repr__(self) -> str:
-        more = ["…"] * (len(self.items) < self.length)
+        more = ["…"] if len(self.items) < self.length else []
         return f"<{collection_text(self.kind, self.length)}: {', '.join([*map(_item_text, self.items), *more])}>"
 
 

@@ -51,7 +51,8 @@ def as_command(ctx: click.Context, args: list[str]) -> list[str]:
     if found.wants_help:
         return ["get" if "--get" in values else "put", "--help"]
     if found.rest not in ([], ["--"]):
-        ctx.fail(f"unexpected argument {truncated_repr(found.rest[found.rest[0] == '--'])}: {_USAGE}")
+        unexpected = found.rest[1] if found.rest[0] == "--" else found.rest[0]
+        ctx.fail(f"unexpected argument {truncated_repr(unexpected)}: {_USAGE}")
     if "--put" in values and "--get" in values:
         ctx.fail("--put and --get cannot be used together")
     if "--val" in values and "--put" not in values:
@@ -91,5 +92,6 @@ def _leading_options(ctx: click.Context, args: Sequence[str]) -> _LeadingOptions
             found.values[name] = value
         else:
             found.others += typed
-            found.wants_help |= word in ctx.help_option_names
+            if word in ctx.help_option_names:
+                found.wants_help = True
     return found

@@ -56,7 +56,8 @@ def flush(
     is recorded in the cluster's event log.
     """
     if everything == bool(prefix):
-        raise click.UsageError("pass a PREFIX, or --all to delete every key" + " (not both)" * bool(prefix))
+        advice = "pass a PREFIX, or --all to delete every key"
+        raise click.UsageError(f"{advice} (not both)" if prefix else advice)
     if file in ("", "-"):
         raise click.UsageError("--save needs the name of a file, because the keys must be on disk before the flush")
     context = ClientContext(ctx, options)
@@ -75,13 +76,17 @@ def flush(
             check_unused(file)
         where = f"from the cluster at {context.manager}"
         if not yes:
-            what = counted(sum(map(kv.count, prefixes)), "key") + f" that start with {key_text(start)}" * bool(prefix)
+            what = counted(sum(map(kv.count, prefixes)), "key")
+            if prefix:
+                what += f" that start with {key_text(start)}"
             if context.json or not sys.stdin.isatty():
                 raise UsageError(f"cannot ask for confirmation: pass --yes to delete {what} {where}")
             confirm_or_exit(f"Delete {what} {where}?", yes=yes)
         managers = context.location.managers
         namespace = context.location.namespace or ""
-        parts = f"prefix {start!r}" if len(prefixes) == 1 else "all keys", file and f"saved to {os.path.abspath(file)}"
+        scope = f"prefix {start!r}" if len(prefixes) == 1 else "all keys"
+        saved_to = f"saved to {os.path.abspath(file)}" if file else ""
+        parts = scope, saved_to
         notes: list[str] = []
         fields: dict[str, Any] = {}
         with (
@@ -143,7 +148,12 @@ def _describe_saved(context: ClientContext, file: str, saved: int, remaining: in
     namespace = context.location.namespace
     path = os.path.abspath(file) if file.startswith("-") else file
     undo = ["zkv", "admin", "load", path, "--if-absent", "--manager", managers]
-    undo += ["--namespace", namespace] if namespace else []
-    undo += [] if (secret := named_secret(context.location)) is None else ["--secret", secret]
+    if namespace:
+        undo += ["--namespace", namespace]
+    secret = named_secret(context.location)
+    if secret is not None:
+        undo += ["--secret", secret]
     lines = [f"{counted(saved, 'key')} saved; to undo the flush, run: {shlex.join(undo)}"]
-    return lines + [f"{counted(remaining, 'key')} written during the flush and not deleted"] * bool(remaining)
+    if remaining:
+        lines.append(f"{counted(remaining, 'key')} written during the flush and not deleted")
+    return lines

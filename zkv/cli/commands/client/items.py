@@ -83,7 +83,9 @@ class _Group(CommandGroup):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args[0] not in self.commands and not ctx.resilient_parsing:
-            hint = "to store a value, use `zkv put KEY VALUE [--ttl SECONDS]`; for a set, " * (self.name == "set")
+            hint = ""
+            if self.name == "set":
+                hint = "to store a value, use `zkv put KEY VALUE [--ttl SECONDS]`; for a set, "
             usage = f"use one of {', '.join(self.commands)}, as in `zkv {self.name} list KEY`"
             ctx.fail(f"no such command {truncated_repr(args[0])}: {hint}{usage}")
         return super().resolve_command(ctx, args)

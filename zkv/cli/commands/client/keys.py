@@ -76,7 +76,8 @@ def put(
 
     If VALUE is -, it is read from standard input. The command prints OK and the server.
     """
-    if if_absent + if_present + (if_version is not None) > 1:
+    conditions = [if_absent, if_present, if_version is not None]
+    if conditions.count(True) > 1:
         raise click.UsageError("only one of --if-absent, --if-present and --if-version can be used")
     context = ClientContext(ctx, options)
     name = context.key(key)

@@ -116,7 +116,8 @@ class _LockRenewer:
             self._kv.timeout_s = min(max(until_s - started_s, 0.01), TIMEOUT_LIMIT_S)
             try:
                 self._lock.renew()
-                until_s, pause_s = started_s + ttl_s, ttl_s / RENEWALS_PER_TTL
+                until_s = started_s + ttl_s
+                pause_s = ttl_s / RENEWALS_PER_TTL
             except LockLost as error:
                 self.lost = str(error)
             except ZkvError as error:

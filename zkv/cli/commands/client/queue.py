@@ -119,9 +119,13 @@ def _list(context: ClientContext, *, must_scan: bool) -> None:
     with context.client() as kv:
         namespace = context.location.namespace
         found = listing.list_queues(kv, namespace)
-        scans = found is None or found.is_cheap_to_scan or (must_scan and found.error is None)
+        if found is None or found.is_cheap_to_scan:
+            scans = True
+        else:
+            scans = must_scan and found.error is None
         # A user cannot look for old jobs in all namespaces, but the nodes have listed the queues that it may read.
-        optional = [AccessDenied] * (namespace is None and found is not None and not must_scan)
+        may_be_denied = namespace is None and found is not None and not must_scan
+        optional = [AccessDenied] if may_be_denied else []
         scanned = listing.ScanResult()
         has_old_clock = False
         with suppress(*optional):
@@ -162,8 +166,10 @@ def _note_no_jobs(context: ClientContext, kv: Client, name: str) -> None:
             spellings = {other.lower(), other.lower().rpartition("kombu.")[2]}
             ratio = max(SequenceMatcher(None, wanted, spelling).ratio() for spelling in spellings)
             if ratio >= 0.7:
-                where = f" --namespace {shlex.quote(namespace)}" if namespace else " without a namespace"
-                similar.append((-ratio, key_text(other) + where * (namespace != (context.location.namespace or ""))))
+                suggestion = key_text(other)
+                if namespace != (context.location.namespace or ""):
+                    suggestion += f" --namespace {shlex.quote(namespace)}" if namespace else " without a namespace"
+                similar.append((-ratio, suggestion))
     hint = " or ".join(text for _, text in sorted(similar)[:SUGGESTIONS])
     advice = f"did you mean {hint}?" if hint else as_typed("`zkv queue` lists the queues that have some")
     if is_stream:

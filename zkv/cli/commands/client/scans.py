@@ -100,8 +100,10 @@ def _note_other_keys(kv: Client, start: Key) -> None:
 def _note_tuple_keys(kv: Client, start: Key) -> None:
     """After a command on string keys, report on stderr how many tuple keys --tuple would select."""
     with suppress(TooLarge):  # no partition is as long as the longest string key
-        if isinstance(start, str) and (left_out := kv.count((start,) if start else ())):
-            echo(f"{counted(left_out, 'tuple key')} not included: repeat the command with --tuple", err=True)
+        if isinstance(start, str):
+            left_out = kv.count((start,) if start else ())
+            if left_out:
+                echo(f"{counted(left_out, 'tuple key')} not included: repeat the command with --tuple", err=True)
 
 
 @operation("""\
@@ -262,5 +264,7 @@ def watch(ctx: click.Context, /, prefix: str, limit: int | None, of_bytes: bool,
 
 def _show_event(context: ClientContext, event: Event) -> None:
     shown, fields = _shown(event.value) if event.kind == "put" else ("", {})
-    text = f"{event.kind}, {key_text(event.key)}" + f", {shown}" * bool(fields)
+    text = f"{event.kind}, {key_text(event.key)}"
+    if fields:
+        text += f", {shown}"
     context.show(text, event=event.kind, key=event.key, **fields, version=event.version)

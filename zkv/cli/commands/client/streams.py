@@ -90,7 +90,8 @@ def _follow(stream: Any, call: ItemCall) -> None:
                     _check_pipe()
                 else:
                     _print(call, [entry])
-                    printed, count = entry.id, count + 1
+                    printed = entry.id
+                    count = count + 1
         except EntriesLost as error:
             error.args = (f"{str(error).rpartition(': continue')[0]}: continue with --after {error.resume_after}",)
             raise

@@ -78,7 +78,9 @@ def export(ctx: click.Context, /, file: str, prefix: str, **options: Any) -> Non
         if target:
             target.commit()
         sys.stdout.flush()
-    text = f"{counted(keys, 'key')} exported" + f" to {file}" * bool(target)
+    text = f"{counted(keys, 'key')} exported"
+    if target:
+        text += f" to {file}"
     summary = as_json({"file": file, "ok": True, "keys": keys}) if context.json else text
     (print_result if target else partial(echo, err=True))(summary)
 
@@ -225,12 +227,16 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
                     locks += 1
                 elif not is_url:
                     staging.add(adjusted)
-                elif cause := staging.add_or_skip(adjusted):  # unlike a file, the user cannot correct the source
-                    redis.skip(cause)
+                else:
+                    cause = staging.add_or_skip(adjusted)  # unlike a file, the user cannot correct the source
+                    if cause:
+                        redis.skip(cause)
                 show(number)
         staging.finish()
-        notes += ["the source has no entries"] * (not (staging.keys or locks or fields.get("skipped")))
-        notes += [f"keys of locks and other coordination were left out (see --with-locks): {locks:,}"] * bool(locks)
+        if not (staging.keys or locks or fields.get("skipped")):
+            notes.append("the source has no entries")
+        if locks:
+            notes.append(f"keys of locks and other coordination were left out (see --with-locks): {locks:,}")
         if dry_run:
             keys = _print_unexpired(staging.records(), now_ms())
             expired = staging.keys - keys
@@ -256,7 +262,8 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
             fields |= evictions._asdict()
             notes += eviction_lines(evictions)
         lacking = (fields.get("missing") or 0) + (redis.left_out if is_url else 0)
-        notes += [f"the import is incomplete: it lacks {counted(lacking, 'key')} of the source"] * bool(lacking)
+        if lacking:
+            notes.append(f"the import is incomplete: it lacks {counted(lacking, 'key')} of the source")
         fields |= {"ok": not lacking, "keys": keys, "expired": expired, "kept": kept, "duplicates": staging.repeated}
         echo(as_json({**fields, "notes": notes}) if context.json else _summary(fields, notes), err=dry_run)
     if lacking:
@@ -368,8 +375,11 @@ def _summary(fields: dict[str, Any], notes: list[str]) -> str:
     labels = {"expired": "expired", "kept": "already present", "duplicates": "repeated in the source"}
     skipped = ", ".join(f"{fields[name]} {label}" for name, label in labels.items() if fields[name])
     source = "standard input" if fields["source"] == STDIO else fields["source"]
-    text = f"{counted(fields['keys'], 'key')} {'would be ' * fields['dry_run']}imported from {source}"
-    return "\n  ".join([text + f"; skipped: {skipped}" * bool(skipped), *notes])
+    verb = "would be imported" if fields["dry_run"] else "imported"
+    text = f"{counted(fields['keys'], 'key')} {verb} from {source}"
+    if skipped:
+        text += f"; skipped: {skipped}"
+    return "\n  ".join([text, *notes])
 
 
 COMMANDS: Final[tuple[click.Command, ...]] = (export, import_)
