@@ -118,7 +118,8 @@ class Barrier:
             try:
                 cut = yield from self._attempt(attempt)
             except Unsupported:  # if transactions are enabled during the dump, it notices their marks
-                self._is_supported, shards = False, len(self._map.shards)
+                self._is_supported = False
+                shards = len(self._map.shards)
                 return Cut([0] * shards, has_tuples=False, positions=[None] * shards)
             self._is_supported = True
             if cut is not None:

@@ -246,9 +246,13 @@ class Batches:
             is_coordination = is_coordination_entry(key, value) or (expires_ms and key in ephemeral)
             if target is None:
                 self.left_out += 1
-            elif target in selection.in_use or (is_coordination and (is_header(value) or not selection.with_locks)):
+                continue
+            is_skipped = is_coordination and (is_header(value) or not selection.with_locks)
+            if target in selection.in_use or is_skipped:
                 self.coordination += 1
-            elif collections and (header := header_of(value)):
+                continue
+            header = header_of(value) if collections else None
+            if collections and header:
                 collections.add_header(entries.shard, target, header, expires_ms)
             else:
                 batch = locks if is_coordination else data
@@ -283,7 +287,9 @@ def prepare_put(batch: LoadBatch, now_ms: int) -> Put:
 
 def remaining_ttls(expiries: list[int], now_ms: int) -> list[int] | None:
     """Return each entry's remaining time to live, with 0 for no expiry; None if no entry expires."""
-    return [expiry - now_ms if expiry else 0 for expiry in expiries] if any(expiries) else None
+    if not any(expiries):
+        return None
+    return [expiry - now_ms if expiry else 0 for expiry in expiries]
 
 
 def count_expired(expiries: list[int], now_ms: int) -> int:

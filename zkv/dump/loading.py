@@ -203,7 +203,8 @@ def load(
     """
     namespace = next(iter(contents.namespaces), "") or None  # a user may have no access to any other
     probes = [stored_key(name, "") for name in contents.namespaces if is_one_shard(name)][:1]
-    probes += [stored_key(namespace, pack_tuple(("",)))] * contents.has_tuples
+    if contents.has_tuples:
+        probes.append(stored_key(namespace, pack_tuple(("",))))
     if probes and not selection.is_partial:  # a cluster that cannot store such keys refuses this, and gets no write
         raise_errors(kv._run(raw_plan(kv, operations.EXISTS, probes, timeout_s=timeout_s, stored=True)))
     if contents.has_collections and not selection.is_partial:

@@ -69,7 +69,9 @@ class OldClusterWriter:
         return True
 
     def _replace(self, tx: Transaction, key: str | bytes, copy: Copy, calls: Iterable[bytes]) -> bool:
-        is_present = self._if_absent and tx._run(tx._steps(One(operations.EXISTS, key, lambda reply, _: reply.value)))
+        is_present = False
+        if self._if_absent:
+            is_present = tx._run(tx._steps(One(operations.EXISTS, key, lambda reply, _: reply.value)))
         if is_present and not (copy.kind == STREAM and unused_streams(self._kv, [copy.key], self._timeout_s)):
             return False
         if not is_present:

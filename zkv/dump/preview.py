@@ -97,12 +97,16 @@ def preview(
         existing = len(kinds) - kinds.count(None)
         keeps_existing = if_absent or batch.if_absent
         expired += put.expired
-        kept += existing * keeps_existing
-        written += len(kinds) - existing * keeps_existing
-        overwritten += existing * (not keeps_existing)
+        if keeps_existing:
+            kept += existing
+            written += len(kinds) - existing
+        else:
+            overwritten += existing
+            written += len(kinds)
         if has_headers(put.values) or any(kind in kinds for kind in _LOG_KINDS):
             rows = zip(put.keys, put.values, kinds, strict=True)
-            found = [each for row in rows if (each := _rewound(*row)) and not (each.exists and keeps_existing)]
+            candidates = (_rewound(*row) for row in rows)
+            found = [each for each in candidates if each and not (each.exists and keeps_existing)]
             rewound_count += len(found)
             rewound = nsmallest(REWOUND_LISTED, rewound + found, key=lambda each: (not each.exists, repr(each.key)))
         if keeps_existing and has_headers(put.values):

@@ -151,7 +151,7 @@ class Replacer:
             return [_result(*row, shard_map) for row in zip(replies_of(call, self._manager), keys, strict=True)]
 
         values = [wire.pack(instalment) for _, instalment in batch]
-        ttls = [copy.expires_ms and max(1, copy.expires_ms - self._now_ms()) for copy, _ in batch]
+        ttls = [max(1, copy.expires_ms - self._now_ms()) if copy.expires_ms else 0 for copy, _ in batch]
         plan = Many(operations.REPLACE, keys, finish, values=values, timeout_s=self._timeout_s, stored=True)
         plan.ttls = ttls if any(ttls) else None
         swaps = sum(instalment.is_last for _, instalment in batch)

@@ -121,7 +121,8 @@ class RoomCheck:
         keys = [write.key for write in writes]
         plan = Many(op, keys, lambda call, _: replies_of(call, self._kv.manager), stored=True)
         if op in (operations.SIZE, operations.SPACE):
-            plan.operands, plan.shards = [0] * len(keys), [shard_of(key, len(self._map.shards)) for key in keys]
+            plan.operands = [0] * len(keys)
+            plan.shards = [shard_of(key, len(self._map.shards)) for key in keys]
         return [reply.value for reply in self._kv._run(plan)]
 
     # --- before the load ----------------------------------------------------------------------------------------------
@@ -163,7 +164,8 @@ class RoomCheck:
         if forecast.shortage:
             raise OutOfMemory(forecast.shortage)
         own = {node: room for (each, node), room in rooms.items() if each == name}
-        if forecast.in_place and (quota_bytes := max(room.quota_bytes for room in own.values())):
+        quota_bytes = max(room.quota_bytes for room in own.values()) if forecast.in_place else 0
+        if quota_bytes:
             is_known = has_quota and all(shard.primary in own for shard in shard_map.shards if shard.replicas)
             if not is_known or sum(room.namespace_bytes for room in own.values()) + growth > quota_bytes:
                 raise OutOfMemory(
@@ -182,11 +184,14 @@ class RoomCheck:
             return
         replicas = shard_map.shards[shard_of(write.key, len(shard_map.shards))].replicas
         hosts = [shard_map.members[boot].host for boot in replicas]
-        if free_bytes is not None and (needed := write.most_size * hosts.count(hosts[0])) > free_bytes:
-            raise OutOfMemory(
-                f"{name_of(write.key).describe()} was kept, because its replacement may need {needed:,} bytes on the "
-                f"disk of {shard_map.name_of(replicas[0])}, which has room for {free_bytes:,}: free some disk space"
-            )
+        if free_bytes is not None:
+            needed = write.most_size * hosts.count(hosts[0])
+            if needed > free_bytes:
+                raise OutOfMemory(
+                    f"{name_of(write.key).describe()} was kept, because its replacement may need {needed:,} bytes "
+                    f"on the disk of {shard_map.name_of(replicas[0])}, which has room for {free_bytes:,}: "
+                    "free some disk space"
+                )
 
     def _least_present_size(self, write: _Write) -> int:
         """Read a key to find out what its delete frees in a quota. SIZE tells its memory, which can be much more."""
@@ -256,7 +261,10 @@ def _forecast(
     for write, freed in writes:
         name = split(write.key)[0] or ""
         shard = shard_map.shards[shard_of(write.key, len(shard_map.shards))]
-        if not shard.replicas or (room := rooms.get((name, shard.primary))) is None:
+        if not shard.replicas:
+            continue
+        room = rooms.get((name, shard.primary))
+        if room is None:
             continue
         size = write.size
         max_bytes = room.max_bytes or inf
@@ -265,7 +273,8 @@ def _forecast(
             at_node[replica] += size - freed
             most_at_node[replica] += write.most_size - freed
         needed = size if room.namespace_evicts else in_namespace[name]
-        if size > freed and (lacking := needed - (room.quota_bytes or inf)) > worst[0]:
+        lacking = needed - (room.quota_bytes or inf)
+        if size > freed and lacking > worst[0]:
             worst = lacking, _describe_quota(name, needed, room)
         if write.is_built_aside and most_at_node[shard.primary] + freed > max_bytes:
             is_tight = True
@@ -274,8 +283,10 @@ def _forecast(
                 continue
         needed = size if room.node_evicts else at_node[shard.primary]
         is_aside = freed > 0 and write.is_built_aside
-        needed += freed * is_aside
-        if (size > freed or is_aside) and (lacking := needed - max_bytes) > worst[0]:
+        if is_aside:
+            needed += freed  # the old value remains until its replacement is complete
+        lacking = needed - max_bytes
+        if (size > freed or is_aside) and lacking > worst[0]:
             node = shard_map.name_of(shard.primary)
             worst = lacking, _describe_node(node, needed, room, write.key if is_aside else None)
     return _Forecast(worst[1], is_tight, in_place)

@@ -59,7 +59,8 @@ def _entries_of(copy: Copy, members_of: Callable[[int, Item], list[_Member]]) ->
         items = islice(copy.items(), inline.MAX_ITEMS + 1)
         too_long = bytes(inline.MAX_BYTES)  # in place of values that are too large to keep many in memory
         first = {item[0]: too_long if operations.exceeds(item[1], len(too_long)) else item[1] for item in items}
-        if inline.is_small(header := inline.packed(copy.kind, 0, len(first), first), first.values()):
+        header = inline.packed(copy.kind, 0, len(first), first)
+        if inline.is_small(header, first.values()):
             yield copy.key, header
             return
     yield copy.key, Header(copy.kind, 0, 0, 0).packed()
@@ -91,5 +92,7 @@ def _most_members(kind: int, item: Item) -> list[_Member]:
     consumers = {*group.consumers, *(run.consumer for run in group.pending)}
     members = [(_RECORD + bytes(GROUP_NAME_BYTES), _RECORD)] * (1 + len(consumers))
     for run in group.pending:
-        members += [(_RECORD + run.consumer, _RECORD)] * _RUN_RECORDS + [(_RECORD, run.cause)] * bool(run.cause)
+        members += [(_RECORD + run.consumer, _RECORD)] * _RUN_RECORDS
+        if run.cause:
+            members.append((_RECORD, run.cause))
     return members

@@ -88,7 +88,7 @@ class SortedCollections:
 
     def _value(self, owner: str, suffix: bytes) -> Any:
         row = self._db.execute(_VALUE, (owner, suffix)).fetchone()
-        return row and msgpack.unpackb(row[0])
+        return None if row is None else msgpack.unpackb(row[0])
 
     def _items(self, owner: str, kind: int) -> Iterator[Item]:
         members = self._members(owner, {SORTED_SET: SCORE, STREAM: ENTRY}.get(kind, b""))
@@ -107,7 +107,8 @@ class SortedCollections:
             cause = EXPIRED_CAUSE if is_taken and not delay_ms else self._value(owner, JOB_CAUSE + name)
             value = self._value(owner, JOB_VALUE + name)
             if value is not None:
-                yield name, value, priority, delay_ms, tries, line == LAST_LINE, *[cause] * bool(cause)
+                job = name, value, priority, delay_ms, tries, line == LAST_LINE
+                yield (*job, cause) if cause else job
 
 
 def _complete(key: Any, items: Iterator[Item], length: int) -> Iterator[Item]:

@@ -36,7 +36,8 @@ class _Reading(NamedTuple):
 
 def find_delimiter(sample: Sample, suffix: str, options: ReadOptions) -> str:
     """Return the delimiter of a file that starts with `sample`. Raises BadInput if several are plausible."""
-    readings = [reading for delimiter in DELIMITERS if (reading := _read(sample, delimiter, options.quoting)).rows]
+    readings = [_read(sample, delimiter, options.quoting) for delimiter in DELIMITERS]
+    readings = [reading for reading in readings if reading.rows]
     if not readings:
         return _OF_SUFFIX.get(suffix, ",")
     readings = _of_most_lines(readings, lambda reading: reading.explained) or readings
@@ -57,7 +58,13 @@ def find_delimiter(sample: Sample, suffix: str, options: ReadOptions) -> str:
 def _read(sample: Sample, delimiter: str, quoting: str | None) -> _Reading:
     """Parse a sample with one delimiter. Unless the quoting is given, a tab is tried with and without quotes."""
     readings = []
-    for tried in [quoting] if quoting else ["csv", "none"] if delimiter == "\t" else ["csv"]:
+    if quoting:
+        quotings = [quoting]
+    elif delimiter == "\t":
+        quotings = ["csv", "none"]
+    else:
+        quotings = ["csv"]
+    for tried in quotings:
         rows = [row for row in sample.rows(Dialect(delimiter, tried)) if row and len(row.cells) > 1]
         explained = [row for row in rows if quoting not in (None, "csv") or not _has_foreign_quotes(row, tried)]
         readings.append(_Reading(delimiter, rows, _lines_of(rows, sample), _lines_of(explained, sample)))

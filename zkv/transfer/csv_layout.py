@@ -44,7 +44,8 @@ def find_header(rows: list[CsvRow], options: ReadOptions) -> tuple[list[CsvRow],
     titles = list(takewhile(lambda row: row.filled == row.cells[:1] or _is_comment(row), rows[:_TITLE_ROWS]))
     rest = rows[len(titles) :]
     is_set_apart = bool(titles and rest) and rest[0].line > titles[-1].line + 1  # an empty row follows the titles
-    if rest and (is_header(rest[0], options) or (options.header and is_set_apart)):
+    is_announced = options.header and is_set_apart
+    if rest and (is_header(rest[0], options) or is_announced):
         return titles, rest[0]
     titles = list(takewhile(lambda row: len(row.cells) == 1, rows))
     if len(titles) == len(rows):
@@ -66,7 +67,7 @@ def find_header(rows: list[CsvRow], options: ReadOptions) -> tuple[list[CsvRow],
         return titles, first  # the caller reports which of the names is missing
     if not titles and not options.as_dict and _is_data(first, others):
         return [], None
-    skip = f"--skip-lines {first.line - 1} " * bool(titles)
+    skip = f"--skip-lines {first.line - 1} " if titles else ""
     raise BadInput(
         f"the row {short(first.cells)} could be a header or data: pass --header or {skip}--no-header", first.line
     )

@@ -65,7 +65,9 @@ class CsvRow(NamedTuple):
         for cell in self.cells:
             is_quoted = self.text.startswith('"', at)
             yield cell, is_quoted
-            at += len(cell) + 1 + (2 + cell.count('"')) * is_quoted
+            at += len(cell) + 1  # the cell and its delimiter
+            if is_quoted:
+                at += 2 + cell.count('"')  # the quotes around it, and the doubled ones within it
 
 
 class Sample(NamedTuple):
@@ -91,7 +93,8 @@ class Sample(NamedTuple):
         """Yield the rows that are not empty, and None for each line that starts no valid row."""
         lines = [(number, text[:SAMPLE_CHARACTERS]) for number, text in self.lines]
         end = lines[-1][0] + 1 if lines else 0
-        closing = [(end, '"')] * (not self.is_complete and dialect.quoting == "csv")  # for a cell that is cut off
+        may_be_cut_off = not self.is_complete and dialect.quoting == "csv"
+        closing = [(end, '"')] if may_be_cut_off else []  # ends a cell that is cut off
         while lines:
             try:
                 yield from (row for row in parse_rows(chain(lines, closing), dialect) if row.filled)
@@ -137,7 +140,8 @@ class _RowTexts:
         for number, text in self._lines:
             self._last_line = number
             if not self.first_line:
-                self.first_line, text = number, text.lstrip(BOM)  # each of several joined files may have one
+                self.first_line = number
+                text = text.lstrip(BOM)  # each of several joined files may have one
             if self._length < SAMPLE_CHARACTERS:
                 self._texts.append(text)
             self._length += len(text)
@@ -150,7 +154,8 @@ class _RowTexts:
     def _count_cells(self, text: str) -> None:
         delimiter = self._dialect.delimiter
         if self._dialect.quoting == "csv":
-            opening = '^[^"]*"?|' * (self._last_line > self.first_line)  # such a line starts within a quoted cell
+            starts_within_quotes = self._last_line > self.first_line
+            opening = '^[^"]*"?|' if starts_within_quotes else ""
             found = re.finditer(f'{opening}"[^"]*"?|({re.escape(delimiter)})', text)
             self._cells += sum(1 for _ in islice((token for token in found if token[1]), CELLS_LIMIT + 1))
         else:
@@ -185,8 +190,10 @@ def _unescaped_rows(texts: Iterator[str], dialect: Dialect) -> Iterator[list[str
         if row.rstrip("\r\n") == r"\.":  # the end of the data in the output of pg_dump
             yield []
             continue
-        if row.endswith("\n") and len(endings := endings | {row.endswith("\r\n")}) > 1:
-            raise csv.Error("some rows end with CR LF and others with LF, so a CR may belong to a value")
+        if row.endswith("\n"):
+            endings.add(row.endswith("\r\n"))
+            if len(endings) > 1:
+                raise csv.Error("some rows end with CR LF and others with LF, so a CR may belong to a value")
         while found := cell.match(row, at):
             cells.append(Null() if found[1] == r"\N" else re.sub(r"(?s)\\(.)", _unescaped, found[1]))
             at = found.end()
@@ -254,13 +261,17 @@ def _choose(sample: Sample, above: str, *, has_bare_marks: bool) -> tuple[str, b
     """
     parsed = list(sample.rows(Dialect("\t")))
     rows = [row for row in parsed if row is not None]
-    if parsed and (first := parsed[0]) and not above and _is_quoted_throughout(first):
+    first = parsed[0] if parsed else None
+    if first and not above and _is_quoted_throughout(first):
         return "csv", True  # a damaged row further down is then reported
     if len(rows) < len(parsed):
         return "none", True
     doubtful = list(filter(_could_be_rows, rows))
     is_certain = any(_NEEDS_QUOTES.search("".join(row.cells)) for row in rows if not _could_be_rows(row))
-    if not _is_table([text for _, text in sample.lines] + [above] * ("\t" in above)):
+    texts = [text for _, text in sample.lines]
+    if "\t" in above:
+        texts.append(above)
+    if not _is_table(texts):
         return "csv", is_certain  # only quotes can explain lines of different widths
     if has_bare_marks or any('"' in cell for _, cell in _cells(rows, quoted=False)):
         return "none", True

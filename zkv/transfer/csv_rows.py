@@ -188,7 +188,8 @@ class _Columns:
             check_roles(roles, self._describe, options, first.line)
         self._first_in_dict = len(list(takewhile("".__eq__, self._names)))
         in_dict = self._names[self._first_in_dict :]
-        if self._value is None and (not in_dict or "" in in_dict or len(set(in_dict)) < len(in_dict)):
+        has_distinct_names = bool(in_dict) and "" not in in_dict and len(set(in_dict)) == len(in_dict)
+        if self._value is None and not has_distinct_names:
             raise BadInput("--as-dict needs a header with a different name for each column: add the names", first.line)
         if options.ttl_format not in (None, "ignore") and self._ttl is None:
             raise BadInput("--ttl-format does not say which column has the expiry: pass --ttl-column too", first.line)
@@ -200,7 +201,9 @@ class _Columns:
         candidates = range(self._first_in_dict if self._value is None else len(self._names))
         unused = [index for index in candidates if index not in (self._key, self._value, self._ttl)]
         if unused:
-            listed = ", ".join(map(self._describe, unused[:10])) + ", …" * (len(unused) > 10)
+            listed = ", ".join(map(self._describe, unused[:10]))
+            if len(unused) > 10:
+                listed += ", …"
             is_named = any(self._names[index] for index in unused)
             yield f"not imported: {listed}; --as-dict stores all columns" if is_named else f"not imported: {listed}"
         if self._ttl is not None or options.ttl_format == "ignore":
@@ -213,7 +216,8 @@ class _Columns:
         """Return the record of a row. Raises UsageError."""
         cells = row.cells
         width = len(self._names)
-        if len(cells) == width + 1 and cells[0] == "1" and cells[-1].strip() and row.line == self._line + 1:
+        may_be_numbered = len(cells) == width + 1 and cells[0] == "1" and cells[-1].strip() != ""
+        if may_be_numbered and row.line == self._line + 1:
             raise UsageError(
                 f"the row {short(cells)} has one cell more than line {self._line}: if it starts with a row number, add "
                 "a name for that column, and otherwise put quotes around cells that contain the delimiter"

@@ -41,7 +41,8 @@ def scan_records(
             for page in kv._next_pages(scan):
                 expiries = page.expiries or [0] * len(page.keys)
                 for stored, value, expires_ms in zip(page.keys, page.values, expiries, strict=True):
-                    record = Record(user_key(stored), value, split(stored)[0], expires_ms and to_date(expires_ms))
+                    expires_date_ms = to_date(expires_ms) if expires_ms else 0
+                    record = Record(user_key(stored), value, split(stored)[0], expires_date_ms)
                     header = header_of(value)
                     if header:
                         pages = ItemPages(kv, stored, header.kind, stored=everything)

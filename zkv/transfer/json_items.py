@@ -35,7 +35,13 @@ def item_to_json(kind: int, item: Item) -> dict[str, Any]:
     name, value, *job = item
     if kind == STREAM:
         name = str(id_text(name))
-    values = (value,) if kind == DEQUE else (name if kind in (QUEUE, STREAM) else unpacked_element(name), value)
+    values: tuple[Any, ...]
+    if kind == DEQUE:
+        values = (value,)
+    elif kind in (QUEUE, STREAM):
+        values = (name, value)
+    else:
+        values = (unpacked_element(name), value)
     fields: dict[str, Any] = {}
     for field, field_value in zip(_TYPED_FIELDS[kind], values, strict=False):  # a set has no value
         type_name, fields[field] = to_json(field_value)
@@ -53,7 +59,9 @@ def item_from_json(kind: int, fields: Any) -> Item:
     required = _TYPED_FIELDS[kind]
     if not isinstance(fields, dict) or not all(name in fields for name in required):
         raise UsageError(f"the item {short(fields)} is invalid: write an object with {' and '.join(required)}")
-    known = (*required, *map(_type_field, required), *_JOB_FIELDS * (kind == QUEUE))
+    known = (*required, *map(_type_field, required))
+    if kind == QUEUE:
+        known = (*known, *_JOB_FIELDS)
     unknown = [name for name in fields if name not in known]
     if unknown:
         raise UsageError(f"the field {short(unknown[0])} of an item is not one of {', '.join(known)}: remove it")
@@ -75,7 +83,12 @@ def item_from_json(kind: int, fields: Any) -> Item:
 
 
 def _job_id(name: Any) -> bytes:
-    length = utf8_length(name, "id") if isinstance(name, str) else len(name) if isinstance(name, bytes) else 0
+    if isinstance(name, str):
+        length = utf8_length(name, "id")
+    elif isinstance(name, bytes):
+        length = len(name)
+    else:
+        length = 0
     if not 0 < length <= ID_BYTES:
         raise UsageError(f"the id {short(name)} of a job is invalid: give a string of 1 to {ID_BYTES} bytes")
     return name.encode() if isinstance(name, str) else bytes(name)
@@ -86,4 +99,5 @@ def _job_state(fields: dict[str, Any]) -> tuple[Any, ...]:
     delay_ms = ms_in(fields, "delay", "a job")
     tries = number_in(fields, "tries", "a job", 0, 2**31)
     cause = cause_from_json(fields.get("error"))
-    return priority, delay_ms, tries, flag_in(fields, "last_try", "a job"), *[cause] * bool(cause)
+    state = priority, delay_ms, tries, flag_in(fields, "last_try", "a job")
+    return (*state, cause) if cause else state

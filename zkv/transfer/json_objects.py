@@ -45,7 +45,9 @@ def objects_of_lines(lines: Iterable[Line], names: Container[str] | None) -> Ite
                 if _skip_space(line, end) < len(line):
                     raise json.JSONDecodeError("Extra data", line, end)
             except json.JSONDecodeError as error:
-                column = error.pos + 1 - line.startswith(BOM)
+                column = error.pos + 1
+                if line.startswith(BOM):
+                    column -= 1
                 raise UsageError(f"invalid JSON at column {column} ({error.msg}): {_ADVICE}") from None
         yield number, 0, fields
 
@@ -193,9 +195,10 @@ def _check_start(text: str, at: int, names: Container[str] | None) -> None:
         )
     if not text.startswith("{", at):
         raise UsageError(f"{short(text[at : at + 100].strip())} is not a JSON object: {_ADVICE}")
-    if names is None or len(text) - at < _LONG_CHARACTERS or not (found := _FIRST_FIELD.match(text, at)):
+    if names is None or len(text) - at < _LONG_CHARACTERS:
         return
-    if found[1] not in names:
+    found = _FIRST_FIELD.match(text, at)
+    if found and found[1] not in names:
         raise UsageError(
             f"the field {short(found[1])} is unknown: if it holds the entries, extract them with `jq`; if it is "
             "a key, pass --format json-map; and otherwise pass --key-column, and --value-column or --as-dict"
@@ -226,7 +229,8 @@ def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _finite(text: str) -> float:
-    if math.isinf(number := float(text)):
+    number = float(text)
+    if math.isinf(number):
         raise UsageError(f"the number {short(text)} is too large for a float: write it as a string")
     return number
 

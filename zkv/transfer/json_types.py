@@ -90,12 +90,13 @@ TYPES: Final = {
 def to_json(value: Any) -> tuple[str | None, Any]:
     """Return the type (None for plain JSON) and the JSON value of a key or a stored value."""
     kind = type(value)
-    if (
-        (kind is str and len(value) <= _READABLE_BYTES)
-        or kind is bool
-        or (kind is int and abs(value) <= 2**53)  # jq and JavaScript round larger numbers
-        or (kind is float and math.isfinite(value))
-    ):
+    if kind is str and len(value) <= _READABLE_BYTES:
+        return None, value
+    if kind is bool:
+        return None, value
+    if kind is int and abs(value) <= 2**53:  # jq and JavaScript round larger numbers
+        return None, value
+    if kind is float and math.isfinite(value):
         return None, value
     if kind is ExtType and value.code == codes.CODE_PACKED and len(value.data) <= _READABLE_BYTES:
         with suppress(*_CONVERSION_ERRORS):

@@ -53,7 +53,9 @@ def format_line(record: Record) -> bytes:
     else:
         value_type, value = to_json(record.value)
         content = {"value": value}
-    expiry = record.expires_ms and (EPOCH + record.expires_ms * MILLISECOND).isoformat(timespec="milliseconds")
+    expiry = None
+    if record.expires_ms:
+        expiry = (EPOCH + record.expires_ms * MILLISECOND).isoformat(timespec="milliseconds")
     optional = {
         "key_type": key_type,
         "type": value_type,
@@ -71,11 +73,15 @@ def _part_to_json(part: CollectionPart) -> dict[str, Any]:
     if part.has_more or part.number > 1:
         fields |= {"part": part.number, "more": part.has_more}
     items = part.items
-    if part.kind == STREAM and (bounds := Bounds.of(items[0])):
-        fields = fields | bounds_to_json(bounds)
-        items = items[1:]
-    if part.kind == STREAM and (groups := list(filter(None, map(GroupPart.of, items)))):
-        fields["groups"], items = list(map(group_to_json, groups)), [item for item in items if item[0]]
+    if part.kind == STREAM:
+        bounds = Bounds.of(items[0])
+        if bounds:
+            fields = fields | bounds_to_json(bounds)
+            items = items[1:]
+        groups = list(filter(None, map(GroupPart.of, items)))
+        if groups:
+            fields["groups"] = list(map(group_to_json, groups))
+            items = [item for item in items if item[0]]
     return fields | {"items": [item_to_json(part.kind, item) for item in items]}
 
 
@@ -85,7 +91,7 @@ def _part_from_json(fields: dict[str, Any]) -> CollectionPart:
     if not isinstance(name, str) or name not in _KINDS:
         raise UsageError(f"the collection {short(name)} is unknown: use one of {', '.join(_KINDS)}, or a newer zkv")
     is_stream = _KINDS[name] == STREAM
-    known = COLLECTION_FIELDS + STREAM_FIELDS * is_stream
+    known = COLLECTION_FIELDS + STREAM_FIELDS if is_stream else COLLECTION_FIELDS
     unknown = [field for field in fields if field not in known]
     if unknown:
         raise UsageError(f"the field {short(unknown[0])} of a collection is not one of {', '.join(known)}: remove it")
@@ -157,7 +163,8 @@ def _records_of_objects(
                     selection.note_unknown(unknown, has_expiry=bool(record.expires_ms or record.ttl_ms))
         except UsageError as error:
             key_field = options.key_column or "key"
-            may_be_map = number == 0 and not item and bool(fields) and key_field not in fields
+            is_first_object = number == 0 and not item
+            may_be_map = is_first_object and bool(fields) and key_field not in fields
             if may_be_map and _is_exhausted(objects):
                 raise BadInput(describe_single_object(fields, key_field), line) from None
             raise located(error, line, item) from None

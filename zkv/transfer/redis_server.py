@@ -88,7 +88,8 @@ def connect(url: str, timeout_s: float) -> Iterator[RedisServer]:
                 raise UsageError(f"the URL of {name} has an invalid option: see redis.from_url") from None
             if client.get_encoder().decode_responses:
                 raise UsageError("decode_responses in the URL would prevent copying binary data: remove it")
-            has_field_ttls, others = _has_field_ttls(client), {} if is_cluster else _other_databases(client)
+            has_field_ttls = _has_field_ttls(client)
+            others = {} if is_cluster else _other_databases(client)
             if is_cluster:
                 client = stack.enter_context(redis.RedisCluster.from_url(url, **options))
             # redis-py would return the fields of an entry as a dict, although their names can repeat.

@@ -175,9 +175,12 @@ class RedisSource:
         rows = list(zip(keys, replies[::2], replies[1::2], strict=True))
         self._find_field_ttls([(key, list(content)) for key, content, _ in rows if isinstance(content, dict)])
         for key, content, ttl_ms in rows:
+            # Redis gives a missing key the TTL -2, and has no empty collections.
+            is_missing = ttl_ms == -2 or content is None
+            is_emptied = key.type.kind and not content
             if isinstance(content, PermissionError):
                 self.skipped["not permitted"] += 1
-            elif ttl_ms == -2 or content is None or (key.type.kind and not content):
+            elif is_missing or is_emptied:
                 self._skip_unread(key, ttl_ms)
             elif key.type.kind:
                 yield from self._parts(self._record(key, asked_ms, ttl_ms), key, [_raw_items(key, content)])
@@ -227,8 +230,12 @@ class RedisSource:
                 return
             items = _raw_items(key, reply if is_list else reply[1])
             yield sum(map(hash, enumerate(items, cursor) if is_list else items)), items
-            # A list that grows as fast as it is read must not keep the import from ending.
-            cursor = (cursor + count) * (len(items) == count and cursor + count < length) if is_list else reply[0]
+            if not is_list:
+                cursor = reply[0]
+            elif len(items) == count and cursor + count < length:
+                cursor += count
+            else:
+                return  # a list that grows as fast as it is read must not keep the import from ending
             if not cursor:
                 return
 
@@ -309,7 +316,11 @@ class RedisSource:
 
         def converted(name: bytes, value: Any) -> Item:
             packed = b"" if kind == DEQUE else packed_element(self._decode(name), "name")
-            return packed, True if kind == SET else value if kind == SORTED_SET else self._decode(value)
+            if kind == SET:
+                return packed, True
+            if kind == SORTED_SET:
+                return packed, value
+            return packed, self._decode(value)
 
         parts = (list(part) for page in pages for part in parts_of([converted(*item) for item in page]))
         return in_parts(record, kind, parts)
@@ -343,7 +354,9 @@ class RedisSource:
             yield "skipped in Redis: " + ", ".join(f"{n} {kind}" for kind, n in sorted(self.skipped.items()))
         yield from (f"not copied: {cause}" for cause in self._examples["unstorable"])
         for kind, count in self._remarks.items():
-            names = ", ".join(self._examples[kind]) + ", …" * (count > _NAMES_SHOWN)
+            names = ", ".join(self._examples[kind])
+            if count > _NAMES_SHOWN:
+                names += ", …"
             yield f"keys that {_REMARKS[kind]}: {count} ({names})"
         if server.has_field_ttls is None:
             yield "the user may not run HPTTL, so fields of hashes may have lost TTLs of their own"

@@ -56,9 +56,10 @@ class StreamParts:
             self._begin_stream()
         try:
             self._check_entries(item for item in part.items if not GroupPart.of(item))
-            items = [
-                self._checked_group(group).item() if (group := GroupPart.of(item)) else item for item in part.items
-            ]
+            items = []
+            for item in part.items:
+                group = GroupPart.of(item)
+                items.append(self._checked_group(group).item() if group else item)
         except UsageError as error:
             raise BadInput(f"in the stream {record.name}, {error}", record.line) from None
         return part._replace(items=items)
@@ -71,12 +72,15 @@ class StreamParts:
     def in_order(self, key: bytes, items: Iterable[Item]) -> Iterator[Item]:
         """Yield the items of a kept stream as `writing_calls` needs them."""
         (packed,) = self._db.execute("SELECT items FROM stream_heads WHERE key = ?", (key,)).fetchone()
-        yield from (heads := msgpack.unpackb(packed, use_list=False))
+        heads = msgpack.unpackb(packed, use_list=False)
+        yield from heads
         trimmed = (Bounds.of(heads[0]) or Bounds()).trimmed
         for item in items:
             if item[0] > trimmed:
                 yield item
-            elif group := GroupPart.of(item):
+                continue
+            group = GroupPart.of(item)
+            if group:
                 yield group._replace(position=None).item()
 
     def _check_entries(self, items: Iterable[Item]) -> None:

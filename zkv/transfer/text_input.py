@@ -107,7 +107,9 @@ class TextInput:
         end = "\n"
         try:
             while piece := text.readline(_PIECE_CHARACTERS):
-                number += end == "\n" or (end == "\r" and piece != "\n")
+                # A piece may end between the CR and the LF of one line ending.
+                if end == "\n" or (end == "\r" and piece != "\n"):
+                    number += 1
                 end = piece[-1]
                 if number <= self._skip_lines:
                     continue

@@ -18,9 +18,11 @@ _SCALAR_KINDS: Final = frozenset("biufcmM")
 def is_numpy(kind: type) -> bool:
     """Return whether a type is a numpy array or scalar. numpy's str and bytes scalars are treated as plain values."""
     numpy = sys.modules.get("numpy")
-    return numpy is not None and (
-        kind is numpy.ndarray or (issubclass(kind, numpy.generic) and not issubclass(kind, str | bytes))
-    )
+    if numpy is None:
+        return False
+    if kind is numpy.ndarray:
+        return True
+    return issubclass(kind, numpy.generic) and not issubclass(kind, str | bytes)
 
 
 def array_to_wire(value: Any) -> ExtType | None:

@@ -50,16 +50,16 @@ _WITH_NAN: Final = frozenset(("builtins.complex", "decimal.Decimal"))
 def _base_form(kind: type) -> Form | None:
     """Return the form that stores values of `kind` as its base type, or None if it has no supported base."""
     # These are stored with their class or not at all: the base value would lose the names of fields and members.
-    if (
-        issubclass(kind, Enum)
-        or dataclasses.is_dataclass(kind)
-        or (issubclass(kind, tuple) and hasattr(kind, "_fields"))
-    ):
+    if issubclass(kind, Enum) or dataclasses.is_dataclass(kind):
+        return None
+    if issubclass(kind, tuple) and hasattr(kind, "_fields"):  # a named tuple
         return None
     for base in kind.__mro__[1:]:
         name = f"{base.__module__}.{base.__qualname__}"
-        if name in _COPIES and (form := FORMS[base]) is not None:
-            return _form_via_base(base, name, form)._replace(attributes=attribute_finder(kind, vars(base)))
+        if name in _COPIES:
+            form = FORMS[base]
+            if form is not None:
+                return _form_via_base(base, name, form)._replace(attributes=attribute_finder(kind, vars(base)))
     return None
 
 

@@ -127,11 +127,15 @@ class _Pass:
                 kept[PREFIX + name] = attribute
                 self._count(verdict.own_bytes, verdict.levels)
         # A cycle alone is not offered to the codec, which would store a whole tree once for each of its nodes.
-        if {_UNSUPPORTED, _OWN_STATE} & set(obstacles.values()) and (encoded := self._offer(value)):
+        needs_codec = {_UNSUPPORTED, _OWN_STATE} & set(obstacles.values())
+        encoded = self._offer(value) if needs_codec else None
+        if encoded:
             kept[PREFIX + OBJECT] = encoded
             self._count(len(encoded.data), 0)
-        elif lost := {name: obstacle for name, obstacle in obstacles.items() if name != ROW_STATE}:
-            self._omit("; or ".join(sorted(set(lost.values()))), value, lost, packed)
+        else:
+            lost = {name: obstacle for name, obstacle in obstacles.items() if name != ROW_STATE}
+            if lost:
+                self._omit("; or ".join(sorted(set(lost.values()))), value, lost, packed)
         return _with_private(packed, kept) if kept else packed
 
     def _verdict(self, attribute: Any) -> _Verdict:
@@ -200,7 +204,9 @@ def _is_hash_of(value: Any, attribute: Any) -> bool:
 
 def is_record(packed: Any) -> bool:
     """Return whether something that is about to be packed, or was only unpacked, is a record."""
-    return type(packed) is list and bool(packed) and type(packed[0]) is ExtType and packed[0].code == CODE_RECORD
+    if type(packed) is not list or not packed:
+        return False
+    return type(packed[0]) is ExtType and packed[0].code == CODE_RECORD
 
 
 def _with_private(packed: list[Any], entries: dict[str, Any]) -> list[Any]:

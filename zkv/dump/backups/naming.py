@@ -49,7 +49,9 @@ class DefaultName:
         if similar and own.name not in similar and self._foreign_errors < FOREIGN_ERRORS:
             files = self._list_files()
             for name, file in similar.items():
-                if file in files or file in (None, self._last_file) or (self._name is None and not files):
+                is_own_file = file in files or file in (None, self._last_file)
+                is_first_backup = self._name is None and not files
+                if is_own_file or is_first_backup:
                     self._name = name
                     self._last_file = file
                     return str(name)

@@ -73,7 +73,8 @@ class BackupProcess:
         `name` is not a default, so that it also identifies the schedule in the directory.
         """
         self._schedule = schedule
-        self._id = "" if schedule.keep is None else schedule_id(name if is_named else None, schedule.every_s)
+        given_name = name if is_named else None
+        self._id = "" if schedule.keep is None else schedule_id(given_name, schedule.every_s)
         self.watchdog = DiskWatchdog(log, f"the backups in {schedule.directory}", "backups wait for it")
         """Logs that the directory's disk hangs. A caller that has a log starts and closes it."""
         self._directory = BackupDirectory(schedule.directory, self.watchdog.background)
@@ -204,7 +205,8 @@ class BackupProcess:
     def _add_backup(self, write: Callable[[Sink], int], started_s: float) -> None:
         backup, summary = self._directory.add(write, self._id)
         duration_s = round(now_s() - started_s, 3)
-        self._checked, self._due_s = backup, started_s + self._every_s
+        self._checked = backup
+        self._due_s = started_s + self._every_s
         self._succeed(GoodBackup(backup.name, summary.head.cluster_ms, backup.keys, summary.bytes, duration_s))
         size = f"{counted(backup.keys, 'key')}, {byte_count(summary.bytes)}"
         log.info("wrote and verified %s: %s in %.1f s", self._directory.path / backup.name, size, duration_s)

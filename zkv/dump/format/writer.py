@@ -71,7 +71,8 @@ class DumpWriter:
     def entries(self, entries: Entries) -> None:
         """Write entries of a shard, which may include members of collections. This voids its earlier attempts."""
         is_special = any_special(entries.keys)
-        if self._format < (needed := _format_for(entries, is_special)):
+        needed = _format_for(entries, is_special)
+        if self._format < needed:
             self._format = needed
             self._write_block(UPGRADE, [needed])
         if is_special and any(map(is_member, entries.keys)):
@@ -150,7 +151,9 @@ def _format_for(page: Entries, has_special_keys: bool) -> int:
 
 def _announces_groups(key: str | bytes, value: Any) -> bool:
     """Return whether an entry is the summary of a stream that has groups, or that keeps entries for them."""
-    if not (isinstance(key, bytes) and key.endswith(SUMMARY) and is_member(key) and split_member(key)[1] == SUMMARY):
+    if not (isinstance(key, bytes) and key.endswith(SUMMARY)):
+        return False
+    if not is_member(key) or split_member(key)[1] != SUMMARY:
         return False
     summary = StreamSummary.unpacked(value if type(value) is bytes and len(value) == SUMMARY_BYTES else None)
     return summary.groups > 0 or summary.keeps_unhandled or summary.has_garbage

@@ -68,8 +68,10 @@ def _summarize(path: Path, db: sqlite3.Connection, table: str, now_ms: int, show
             keys = keys + len(rows)
             show(keys)
         for copy in collections:
-            if not is_pubsub(copy.key) and (digest := _digest(copy, now_ms)):
-                db.execute(insert, (wire.pack(copy.key), digest, copy.expires_ms))
+            if not is_pubsub(copy.key):
+                digest = _digest(copy, now_ms)
+                if digest:
+                    db.execute(insert, (wire.pack(copy.key), digest, copy.expires_ms))
             keys = keys + 1
             show(keys)
     return total

@@ -37,7 +37,8 @@ def all_entries(path: Path, collections: CollectionSink) -> Iterator[LoadBatch]:
 def _add(block: Entries, batch: LoadBatch, collections: CollectionSink) -> None:
     is_mixed = has_headers(block.values)
     for key, value, expires_ms in zip(block.keys, block.values, wire.unpack_u64(block.expiries), strict=True):
-        if is_mixed and (header := header_of(value)):
+        header = header_of(value) if is_mixed else None
+        if header:
             collections.add_header(block.shard, key, header, expires_ms)
         else:
             batch.keys.append(key)

@@ -45,12 +45,11 @@ def encode_as_computed(encode: Callable[[Any], Any], value: Any) -> Any:
 
 def is_model(kind: Any) -> bool:
     """Return whether `kind` is a pydantic 2 model whose class and fields a record can name."""
-    return (
-        _base_model() in kind.__mro__[1:]
-        and hasattr(kind, "__pydantic_generic_metadata__")
-        and is_findable(_origin(kind))
-        and not any(" " in name or name in SPECIAL_FIELDS for name in kind.model_fields)
-    )
+    if _base_model() not in kind.__mro__[1:] or not hasattr(kind, "__pydantic_generic_metadata__"):
+        return False
+    if not is_findable(_origin(kind)):
+        return False
+    return not any(" " in name or name in SPECIAL_FIELDS for name in kind.model_fields)
 
 
 def field_names(kind: Any) -> list[str]:
@@ -180,7 +179,9 @@ def _validated(kind: Any, values: dict[str, Any], unset: Any, unchecked: Any = (
     """
     valid = dict(values)
     for name, validate in validators_of(kind).items():
-        if name in values and name not in unchecked and (name not in unset or type(values[name]) is dict):
+        if name not in values or name in unchecked:
+            continue
+        if name not in unset or type(values[name]) is dict:
             try:
                 valid[name] = validate(values[name])
             except sys.modules["pydantic_core"].ValidationError as error:
@@ -227,4 +228,6 @@ def _origin(kind: Any) -> Any:
 def _arguments(kind: Any) -> str:
     """Return text that identifies the type arguments of a generic model. It is compared, and never evaluated."""
     text = ", ".join(map(repr, kind.__pydantic_generic_metadata__["args"]))
-    return text and re.sub(r" at 0x[0-9a-f]+", "", text).replace("__mp_main__", SCRIPT)
+    if not text:
+        return ""
+    return re.sub(r" at 0x[0-9a-f]+", "", text).replace("__mp_main__", SCRIPT)
