@@ -82,7 +82,8 @@ class ZkvCache(BaseCache):
         return bool(self.set_many({key: value}, timeout))
 
     def set_many(self, mapping: Mapping[str, Any], timeout: Timeout = None) -> list[str]:
-        items = {key: stored for key, value in mapping.items() if (stored := self._serialize(value)) is not None}
+        serialized = {key: self._serialize(value) for key, value in mapping.items()}
+        items = {key: stored for key, stored in serialized.items() if stored is not None}
         ttl_s = self._ttl_s(timeout)
         if ttl_s is not None and ttl_s < 0:
             self.delete_many(*items)

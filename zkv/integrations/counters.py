@@ -33,7 +33,10 @@ def _incr_by_cas(kv: Client, key: str, by: float) -> Any:
     while now_ms() < deadline_ms:
         entry = kv.entry(key, read="primary")
         asked_ms = now_ms()
-        if entry is None or (left_s := kv.ttl(key)) is None:
+        if entry is None:
+            return None
+        left_s = kv.ttl(key)
+        if left_s is None:
             return None
         if not (is_counter(entry.value) or type(entry.value) is float):
             raise WrongType(f"cannot increment {key!r}: its value is not a 64-bit int or a float")
@@ -58,7 +61,8 @@ async def incr_expiring(kv: AsyncClient, key: str, by: int, ttl_s: float) -> Any
     except Unsupported:
         async with kv.pipeline() as pipeline:
             pipeline.put(key, 0, if_absent=True, ttl_s=ttl_s)
-            total, left_s = pipeline.incr(key, by), pipeline.ttl(key)
+            total = pipeline.incr(key, by)
+            left_s = pipeline.ttl(key)
         # The key expired between put and incr. If this process dies here, the next caller sets the expiry.
         if left_s.result() == inf:
             await kv.touch(key, ttl_s)

@@ -25,7 +25,8 @@ def _raising(kind: type[Exception]) -> Iterator[None]:
     try:
         yield
     except ZkvError as error:
-        raise kind(f"zkv{' timeout' * isinstance(error, TimedOut)}: {error}") from error
+        origin = "zkv timeout" if isinstance(error, TimedOut) else "zkv"
+        raise kind(f"{origin}: {error}") from error
 
 
 def _bytes(value: bytes | str | int) -> bytes:

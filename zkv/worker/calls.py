@@ -46,7 +46,10 @@ class Call:
         limit_s = self._options.time_limit_s
         assert limit_s is not None
         self.is_interruptible = False
-        self._timeout, self._cause = TimeLimitExceeded(time_limit_message(limit_s)), time_limit_cause(limit_s, stack)
+        timeout = TimeLimitExceeded(time_limit_message(limit_s))
+        cause = time_limit_cause(limit_s, stack)
+        self._timeout = timeout
+        self._cause = cause
         return self._cause
 
     @staticmethod
@@ -65,7 +68,8 @@ class Call:
         if error is None:
             error = self.job.block_error  # the function may have caught it outside the block
         else:  # leave out the frame that has called the function
-            error = error.with_traceback(error.__traceback__ and error.__traceback__.tb_next)
+            frames = error.__traceback__
+            error = error.with_traceback(frames.tb_next if frames else None)
         if self._timeout is not None and error is not self._timeout:
             self._timeout.__context__ = error
             error = self._timeout

@@ -42,7 +42,8 @@ def serve_plain(channel: socket.socket, function: Function, kv: Client, options:
         call = Call(request, queues[request.job.source], options)
         try:
             with call:
-                if inspect.isawaitable(result := function(call.job)):  # a lambda or a decorator hides an async function
+                result = function(call.job)
+                if inspect.isawaitable(result):  # a lambda or a decorator hides an async function
                     result = _await(result)
                 _check_result(result)
         except BaseException as error:  # noqa: BLE001 - even `sys.exit(0)` leaves the job unfinished
@@ -67,7 +68,8 @@ def _event_loop() -> asyncio.AbstractEventLoop:
         loop = asyncio.get_event_loop()
         if not (loop.is_closed() or loop.is_running()):
             return loop
-    asyncio.set_event_loop(loop := asyncio.new_event_loop())
+    loop = asyncio.new_event_loop()
+    asyncio.set_event_loop(loop)
     return loop
 
 
@@ -135,7 +137,9 @@ def main(channel_fd: int, stack_fd: int, protocol: int = 1) -> None:
     try:
         with default_logging(options.logs):
             function = load_function(options.function)
-            kv = (AsyncClient if wraps_async(function) else Client)(codec=options.codec and load(options.codec))
+            client_class = AsyncClient if wraps_async(function) else Client
+            codec = load(options.codec) if options.codec else options.codec
+            kv = client_class(codec=codec)
     except (UsageError, Unavailable) as error:
         channel.sendall(encode(error))
         return

@@ -72,7 +72,8 @@ class Member:
     def insist(self) -> None:
         """Record that a job cannot run alone unless this child becomes idle."""
         self._needed_s = min(self._needed_s, now_s())
-        self.is_retired |= now_s() >= self._needed_s + NEEDED_S
+        if now_s() >= self._needed_s + NEEDED_S:
+            self.is_retired = True
 
     def close(self) -> None:
         """Let the child exit."""
@@ -94,21 +95,24 @@ class Member:
         self.running_jobs += 1
         self.started_jobs += 1
         number = self.started_jobs
-        self.is_retired |= self.started_jobs == self._options.max_jobs
+        if self.started_jobs == self._options.max_jobs:
+            self.is_retired = True
         try:
             finished = await self.child.run(job)
         finally:
             self.running_jobs -= 1
             self.is_exclusive = False
-        if finished is None or (error := error_of(finished.cause)) is None:
+        error = None if finished is None else error_of(finished.cause)
+        if finished is None or error is None:
             self.streak = 0
             return Outcome(finished)
         was_alone = was_idle and self.started_jobs == number
-        if self._options.is_last_attempt(job):
-            is_doubtful |= self.failures > 0 or not was_alone
+        if self._options.is_last_attempt(job) and (self.failures > 0 or not was_alone):
+            is_doubtful = True
         if self.child.is_outdated:  # the job may have imported a module of zkv that was missing or of another release
             is_doubtful = self.is_retired = True
         self.streak += 1
         self.failures += 1
-        self.is_retired |= error.type == TIMED_OUT  # a thread of the job may still hang
+        if error.type == TIMED_OUT:
+            self.is_retired = True  # a thread of the job may still hang
         return Outcome(finished, is_doubtful and finished.claim.is_held)

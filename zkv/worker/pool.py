@@ -162,7 +162,8 @@ class Pool:
         for member in reversed(self._members):
             if member.running_jobs or not member.child.accepts_jobs:
                 continue
-            if member.is_retired or (member.failures and wait_s <= 0) or self._has_surplus():
+            may_replace = member.failures > 0 and wait_s <= 0
+            if member.is_retired or may_replace or self._has_surplus():
                 member.close()
             elif member.failures:
                 if self._next_review is not None:
@@ -174,7 +175,8 @@ class Pool:
         return self.is_shared and not self._waiting.total() and sum(member.is_open for member in self._members) > 1
 
     def _add(self, child: Child) -> Member:
-        self._members.append(member := Member(child, self._options))
+        member = Member(child, self._options)
+        self._members.append(member)
         self._review()
         return member
 

@@ -212,7 +212,8 @@ class Child:
                 self._running[message.number].overdue_cause = message.cause
             else:
                 if isinstance(message, Loaded):
-                    self.is_async, self.accepts_jobs = message.is_async, not self._must_end.is_set()
+                    self.is_async = message.is_async
+                    self.accepts_jobs = not self._must_end.is_set()
                     self.import_s = now_s() - self._started_s
                 self._loaded.set_result(message)
         self._kill_after_grace()

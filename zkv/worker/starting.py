@@ -55,7 +55,8 @@ async def start_child(options: WorkerOptions, url: str, *, is_first: bool = Fals
             is_awaited = isinstance(error, Unavailable) or (
                 isinstance(error, ImportFailed) and now_s() < patient_until_s
             )
-            if not is_awaited and (failures >= STARTS or (is_first and isinstance(error, UsageError))):
+            is_hopeless = failures >= STARTS or (is_first and isinstance(error, UsageError))
+            if is_hopeless and not is_awaited:
                 raise
             log.warning("%s; trying again", error)
         await asyncio.sleep(RESTART_S * 2 ** min(failures, STARTS - 1))

@@ -128,8 +128,10 @@ class Supervisor:
     def _on_task_end(self, task: asyncio.Task[None]) -> None:
         self._tasks.remove(task)
         self._holders.discard(task)
-        if not task.cancelled() and (error := task.exception()):
-            self._fail(error)
+        if not task.cancelled():
+            error = task.exception()
+            if error:
+                self._fail(error)
         if not self._tasks:
             self._may_exit.set()
 

@@ -94,7 +94,10 @@ class Keeper:
                 self._retry_until_s = min(self._retry_until_s, now_s() + self._hide_s / 2)
                 may_be_pause = is_first and isinstance(error, TimedOut)
                 is_first = False
-                if self.is_closed or not (may_be_pause or (self._jobs and now_s() <= self._retry_until_s)):
+                if self.is_closed:
+                    raise
+                may_retry = may_be_pause or (self._jobs and now_s() <= self._retry_until_s)
+                if not may_retry:
                     raise
                 time.sleep(RETRY_S)
             else:

@@ -64,12 +64,11 @@ class Source:
     @property
     def is_stocked(self) -> bool:
         """Whether a worker with a backlog has enough tasks waiting to postpone the next take for a larger batch."""
-        return (
-            self.is_worker
-            and self._streak >= BACKLOG_COUNT
-            and now_s() < self._taken_s + BACKLOG_GAP_S
-            and count_waiting_tasks() > self.channel.qos.prefetch_count // 4
-        )
+        if not self.is_worker or self._streak < BACKLOG_COUNT:
+            return False
+        if now_s() >= self._taken_s + BACKLOG_GAP_S:
+            return False
+        return count_waiting_tasks() > self.channel.qos.prefetch_count // 4
 
     def batch_size(self, *, in_batches: bool) -> int:
         """Return how many messages to take. `in_batches` says whether the whole batch is delivered right away."""
@@ -84,7 +83,12 @@ class Source:
         """Decide whether to take again without waiting."""
         is_close = now_s() - self._taken_s < BACKLOG_GAP_S
         self._taken_s = now_s()
-        self._streak = self._streak * is_close + count if count == wanted else 0
+        if count != wanted:
+            self._streak = 0
+        elif is_close:
+            self._streak += count
+        else:
+            self._streak = count
         self.is_ready = self._streak >= BACKLOG_COUNT
 
 
@@ -143,7 +147,8 @@ class Receiver:
             count = self._take(source, wanted)
             source.record_take(wanted, count)
             if self._order != "round_robin":  # a later queue gets its turn only when this one is empty
-                source.is_ready |= count == wanted
+                if count == wanted:
+                    source.is_ready = True
             elif self.sources.get(source.name) is source:
                 self.sources[source.name] = self.sources.pop(source.name)
         while source.taken and source.has_room:
@@ -165,7 +170,8 @@ class Receiver:
             sources = self.with_room()
             is_full = len(sources) < len(self.sources)
             # Return early if a channel is at its prefetch limit, because Celery acknowledges only between two calls.
-            if has_waited and (now_s() >= until_s or (is_full and timeout_s is not None)):
+            returns_early = is_full and timeout_s is not None
+            if has_waited and (now_s() >= until_s or returns_early):
                 raise TimeoutError
             self._wait(sources, max(0.0, min(until_s - now_s(), FULL_POLL_S if is_full else POLL_S)))
             has_waited = True
@@ -177,7 +183,8 @@ class Receiver:
             return
         ready = self._keeper.with_retries(partial(wait_for_any, [source.jobs for source in sources], wait_s))
         for source in sources:
-            source.is_ready |= source.jobs in ready
+            if source.jobs in ready:
+                source.is_ready = True
 
     def _take(self, source: Source, most: int) -> int:
         """Take up to `most` jobs, and return their number. Add the unexpired messages to `source.taken`."""

@@ -149,8 +149,10 @@ class Topology:
     def bind(self, name: str, exchange: str, routing_key: str, pattern: str | None, *, is_fanout: bool) -> None:
         """Bind a queue to an exchange."""
         queue = self.declared.setdefault(name, self.get(name))
-        if is_fanout and queue.ttl_s is not None and not (queue.bindings or queue.is_consumed or queue.is_subscription):
-            queue.stored_name, queue.is_subscription = f"{name}#{os.urandom(8).hex()}", True
+        is_in_use = queue.bindings or queue.is_consumed or queue.is_subscription
+        if is_fanout and queue.ttl_s is not None and not is_in_use:
+            queue.stored_name = f"{name}#{os.urandom(8).hex()}"
+            queue.is_subscription = True
             queue.ttl_s = max(queue.ttl_s, self._linger_s)  # Celery asks for ten seconds, which a busy worker can miss
             self._store(queue)
         binding = routing_key, pattern, queue.stored_name
@@ -192,7 +194,8 @@ class Topology:
             return set()
         with self.kv.pipeline() as pipeline:
             found = {name: pipeline.ttl(self._queue_key(name)) for *_, name in entry.value}
-        ttls = {name: ttl_s for name, handle in found.items() if (ttl_s := handle.result()) is not None}
+        results = {name: handle.result() for name, handle in found.items()}
+        ttls = {name: ttl_s for name, ttl_s in results.items() if ttl_s is not None}
         table = {binding for binding in entry.value if binding[2] in ttls}
         if table != entry.value and self.kv.cas(key, table, version=entry.version):
             # Only the messages of an expired queue may be deleted. Any other queue may have lost its key in a flush.

@@ -151,7 +151,8 @@ def _location_of(connection: Any) -> str | None:
     host: str | None = connection.hostname
     if not host or "://" in host:
         return host
-    if not connection.port and (":" in host or "?" in host) and not _is_ipv6(host):
+    has_separator = ":" in host or "?" in host
+    if not connection.port and has_separator and not _is_ipv6(host):
         return host  # the caller has passed a whole address as `hostname`
     address = f"[{host}]" if ":" in host else host
     return f"zkv://{address}:{connection.port or DEFAULT_PORT}/{(connection.virtual_host or '').strip('/')}"

@@ -59,8 +59,10 @@ def rate_limit(
         # If equal limits guard one request, for example on a router and on its route, only the first one counts it.
         if request.scope.setdefault("zkv.rate_limits", {}).setdefault(key, check) is not check:
             count = await kv.get(key, 0, read="primary")
-        elif (count := await incr_expiring(kv, key, 1, window_s)) == 1:
-            count = await _continue_window(kv, f"starlette:rate:{name}:{caller}", key, window_s) or count
+        else:
+            count = await incr_expiring(kv, key, 1, window_s)
+            if count == 1:
+                count = await _continue_window(kv, f"starlette:rate:{name}:{caller}", key, window_s) or count
         if count > times:
             raise HTTPException(429, headers={"Retry-After": str(ceil(min(await kv.ttl(key) or 0, window_s)))})
 
@@ -70,7 +72,9 @@ def rate_limit(
             return
         oldest = await kv.transact(_take_slot, key, int(times), window_s) if times >= 1 else (key,)
         if oldest is not None:
-            raise HTTPException(429, headers={"Retry-After": str(ceil(await kv.ttl(oldest) or window_s * (times < 1)))})
+            default_s = window_s if times < 1 else 0
+            wait_s = await kv.ttl(oldest) or default_s
+            raise HTTPException(429, headers={"Retry-After": str(ceil(wait_s))})
 
     return check_sliding if sliding else check
 

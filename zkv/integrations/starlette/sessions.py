@@ -108,8 +108,10 @@ class SessionMiddleware:
                 if session.accessed:
                     headers.add_vary_header("Cookie")
                 try:
-                    if isinstance(session, Session) and (cookie := await self._save_changes(token, before, session)):
-                        headers.append("Set-Cookie", cookie)
+                    if isinstance(session, Session):
+                        cookie = await self._save_changes(token, before, session)
+                        if cookie:
+                            headers.append("Set-Cookie", cookie)
                 except ZkvError as error:
                     save_error = error
             if save_error is not None:
