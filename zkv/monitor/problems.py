@@ -15,19 +15,21 @@ def problems(status: Mapping[str, Any]) -> dict[str, bool]:
     """Return whether a STATUS shows each kind of problem. A mere consequence of another condition does not count."""
     layout = status["layout"]
     diverged = bool(status.get("diverged"))
-    has_other_cause = diverged or status["lost_shards"] or starting_shards(status) or status["health"] == "forming"
+    is_unavailable = diverged or status["lost_shards"]
+    has_other_cause = is_unavailable or starting_shards(status) or status["health"] == "forming"
     is_replicated = status["replicas"] > 1 and not status["short_shards"] and not status["withheld_shards"]
     has_vital_domain = any(len(stakes) > 1 and stakes[0]["lost_shards"] for stakes in status["stakes"].values())
     versions = {process.get("version") for process in (status, *status["nodes"]) if process.get("state", "up") == "up"}
+    has_bad_layout = False
+    if layout:
+        has_bad_layout = bool(layout["refused"] or (layout["warnings"] and not status["withheld_shards"]))
     return {
         "manager_waiting": bool(status["recovery"]) and not has_other_cause,
         "diverged": diverged,
         "foreign_nodes": bool(status["visitors"]),
         "time_offset": is_notable(status.get("time_offset_s")),
         "old_data": bool(status.get("doubt")),
-        "placement_file": bool(
-            layout and (layout["refused"] or (layout["warnings"] and not status["withheld_shards"]))
-        ),
+        "placement_file": has_bad_layout,
         "not_spread": is_replicated and has_vital_domain and not status["moving"]["shards"],
         "mixed_versions": len(versions - {None, ""}) > 1,
     }

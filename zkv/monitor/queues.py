@@ -90,13 +90,16 @@ class QueueMonitor:
             queues = merged(queues, dict.fromkeys(self._emptied(queues), QueueSummary()))
         self.view = QueuesView(queues, self._scanned.old_jobs.keys(), str(listing.error or ""), listing.groups)
 
+    def _needs_scan(self, listing: Listing | None) -> bool:
+        if listing is None or self._scanned.old_jobs:
+            return True
+        if listing.is_cheap_to_scan:
+            return listing.entries not in (0, self._scanned_entries)
+        # An expensive scan is considered only for the first listing.
+        return self._scanned_entries is None and has_old_clock(self._kv)
+
     def _scan_if_needed(self, listing: Listing | None) -> None:
-        if (
-            listing is None
-            or self._scanned.old_jobs
-            or (listing.is_cheap_to_scan and listing.entries not in (0, self._scanned_entries))
-            or (self._scanned_entries is None and not listing.is_cheap_to_scan and has_old_clock(self._kv))
-        ):
+        if self._needs_scan(listing):
             started_s = self._clock_s()
             self._scanned = scan_for_queues(self._kv)
             self._scan_due_s = self._clock_s() + max(SCAN_PAUSE_S, SCAN_PAUSE_FACTOR * (self._clock_s() - started_s))

@@ -160,8 +160,9 @@ class Summarizer:
         else:
             self._move_counts.clear()
         self._move_counts[entry.kind] += shards
-        done = [f"{counted(self._move_counts['fill'], 'replica')} backfilled"] * bool(self._move_counts["fill"])
-        done += [f"{counted(self._move_counts['handover'], 'shard')} handed over"] * bool(self._move_counts["handover"])
+        done = [f"{counted(self._move_counts['fill'], 'replica')} backfilled"] if self._move_counts["fill"] else []
+        if self._move_counts["handover"]:
+            done.append(f"{counted(self._move_counts['handover'], 'shard')} handed over")
         return TimelineEntry(entry.time_ms, "fill", ", ".join(done) or "replicas started to move")
 
     def summarize(self, status: Mapping[str, Any], now_ms: float) -> str:
@@ -184,20 +185,26 @@ class Summarizer:
                 for node in status["nodes"]
                 if node["bytes"] - node["loose_bytes"] >= 0.95 * node["limit_bytes"] > 0
             ]
-            parts += [f"out of memory: {', '.join(full[:3])}"] * bool(full and status["eviction"] == "none")
+            if full and status["eviction"] == "none":
+                parts.append(f"out of memory: {', '.join(full[:3])}")
             at_quota = [row["name"] for row in namespaces_refusing(status)]
-            parts += [f"at the quota, writes are refused: {', '.join(at_quota[:3])}"] * bool(at_quota)
-            return "; ".join(parts + ["rebalancing"] * bool(status["moving"]["shards"] and len(parts) == 1))
+            if at_quota:
+                parts.append(f"at the quota, writes are refused: {', '.join(at_quota[:3])}")
+            if status["moving"]["shards"] and len(parts) == 1:
+                parts.append("rebalancing")
+            return "; ".join(parts)
         refusing = [node["name"] for node in status["memory"].get("refusing", ())]
-        refusals = [f"out of memory, writes are refused: {', '.join(refusing[:3])}"] * bool(refusing)
+        refusals = [f"out of memory, writes are refused: {', '.join(refusing[:3])}"] if refusing else []
         if health_apart_from_memory(status) == "healthy":
-            return "; ".join(refusals + ["rebalancing"] * bool(status["moving"]["shards"]))
+            activities = ["rebalancing"] if status["moving"]["shards"] else []
+            return "; ".join(refusals + activities)
         failed = [*self._failures.values()]
         parts = [
             f"{entry.node} {_FAILURES[entry.kind]} {format_duration(max(1000, now_ms - entry.time_ms))} ago"
             for entry in failed[-2:]
         ]
-        parts += [f"{len(failed) - 2} more failed earlier"] * (len(failed) > 2)
+        if len(failed) > 2:
+            parts.append(f"{len(failed) - 2} more failed earlier")
         parts += [_describe_absent(node) for node in status.get("missing_nodes", ()) if "absence" in node][:2]
         stalled = [stall["text"] for stall in stalls_in(status)[:2]]
         unserved = lost + starting_shards(status) + status["withheld_shards"]
@@ -206,7 +213,10 @@ class Summarizer:
         elif status["recovery"]:
             parts.append(status["recovery"])
         elif not stalled:
-            whose = "all" if not failed else "its" if len(failed) == 1 else "their"
+            if failed:
+                whose = "its" if len(failed) == 1 else "their"
+            else:
+                whose = "all"
             parts.append(
                 "takeover in progress" if self._unserved and status["inactive_shards"] else f"{whose} keys are served"
             )
@@ -216,7 +226,8 @@ class Summarizer:
         parts += stalled + refusals
         if health == "degraded" and status["short_shards"]:
             parts.append(f"{counted(status['short_shards'], 'shard')} under-replicated until a node is added")
-            parts += ["only ONE node is left"] * (sum(node["state"] == "up" for node in status["nodes"]) == 1)
+            if sum(node["state"] == "up" for node in status["nodes"]) == 1:
+                parts.append("only ONE node is left")
         elif progress:
             parts.append(progress)
         return "; ".join(parts)

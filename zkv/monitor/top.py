@@ -47,7 +47,7 @@ def combine_usage(
         for row in status.get("namespaces", ())
     }
     names = {node["boot"]: node["name"] for node in status["nodes"] if node["state"] == "up"}
-    known = [(name, report) for boot, name in names.items() if (report := reports.get(boot))]
+    known = [(name, reports[boot]) for boot, name in names.items() if reports.get(boot)]
     counted = [report for _, report in known if report["census"]]
     missing = [
         {"node": name, "reason": OUTDATED if boot in reports else SILENT}

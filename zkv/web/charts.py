@@ -78,25 +78,28 @@ def nodes(status: Mapping[str, Any], strips: Mapping[str, str]) -> str:
     known = sorted(shown_nodes(status), key=lambda node: (node["zone"], natural_order(node["name"])))
     is_small = len(known) > MANY_NODES
     has_hosts = len({node["host"] for node in known}) > 1
-    parts = ["<small>primaries + backups · memory</small>"] * is_small
+    parts = ["<small>primaries + backups · memory</small>"] if is_small else []
     for zone, members in groupby(known, lambda node: node["zone"]):
         rows = "".join(
             _node(node, shown_state(node, status), strips.get(node["boot"], ""), is_small=is_small, has_host=has_hosts)
             for node in members
         )
-        parts.append(
-            f"<h3>zone {escape(zone)}</h3>" * bool(zone) + f'<ul class="nodes{" many" * is_small}">{rows}</ul>'
-        )
+        if zone:
+            parts.append(f"<h3>zone {escape(zone)}</h3>")
+        classes = "nodes many" if is_small else "nodes"
+        parts.append(f'<ul class="{classes}">{rows}</ul>')
     return "".join(parts)
 
 
 def _node(node: Mapping[str, Any], state: str, strip: str, *, is_small: bool, has_host: bool) -> str:
     limit = node["limit_bytes"]
-    facts = [f"on {escape(node['host'])}"] * has_host + [f"{node['primaries']} primary, {node['backups']} backup"]
+    facts = [f"on {escape(node['host'])}"] if has_host else []
+    facts.append(f"{node['primaries']} primary, {node['backups']} backup")
     memory = byte_count(node["bytes"])
     if node["state"] == "up":
-        facts.append(f"memory {memory}" + f" of {byte_count(limit)}" * bool(limit))
-        facts += [f"disk {byte_count(node['log_bytes'])}"] * node["disk"]
+        facts.append(f"memory {memory} of {byte_count(limit)}" if limit else f"memory {memory}")
+        if node["disk"]:
+            facts.append(f"disk {byte_count(node['log_bytes'])}")
     details = " · ".join(facts)
     brief = f"{node['primaries']}+{node['backups']} · " + (f"{node['bytes'] / limit:.0%}" if limit else memory)
     meter = (
@@ -105,7 +108,9 @@ def _node(node: Mapping[str, Any], state: str, strip: str, *, is_small: bool, ha
         else ""
     )
     shown = brief if is_small else details + meter
-    name = f"{icon(state)} {escape(node['name'])}" + f" <em>{state}</em>" * (state != "up")
+    name = f"{icon(state)} {escape(node['name'])}"
+    if state != "up":
+        name += f" <em>{state}</em>"
     return f'<li class="{state}" title="{details}"><b>{name}</b><small>{shown}</small>{strip}</li>'
 
 
@@ -127,7 +132,12 @@ def timeline(entries: Sequence[TimelineEntry]) -> str:
 def figures(view: View, node: str, op: str) -> str:
     """Render the throughput and latency of the latest sample."""
     speed = view.samples[-1].speeds.get((node, op), Speed()) if view.samples else Speed()
-    shown = [f"{speed.per_s:,}", *("–" if ms is None else f"{ms:.{2 if ms < 10 else 0}f} ms" for ms in speed[1:])]
+    shown = [f"{speed.per_s:,}"]
+    for ms in speed[1:]:
+        if ms is None:
+            shown.append("–")
+        else:
+            shown.append(f"{ms:.2f} ms" if ms < 10 else f"{ms:.0f} ms")
     names = ("operations per second", "p50 at the node", "p99 at the node")
     return "".join(f"<div><b>{value}</b><small>{name}</small></div>" for value, name in zip(shown, names, strict=True))
 
@@ -140,7 +150,8 @@ def chart(view: View, node: str, op: str) -> dict[str, Any]:
     totals: defaultdict[str, int] = defaultdict(int)
     for sample in samples:
         for (sample_node, kind), speed in sample.speeds.items():
-            if sample_node == node and kind != ALL and op in (ALL, kind) and speed.per_s:
+            is_selected = sample_node == node and kind != ALL and op in (ALL, kind)
+            if is_selected and speed.per_s:
                 totals[kind] += speed.per_s
     idle = Speed()
     grey = COLOURS["plain"]
@@ -155,19 +166,13 @@ def chart(view: View, node: str, op: str) -> dict[str, Any]:
     kinds = [kind for kind in totals if kind in busiest] or [op]  # oldest first, so that colours are stable
     series = [line(kind, kind, 0, *look) for kind, *look in zip(kinds, LINES, cycle(("solid", "dashed", "dotted")))]
     series += [line("p50", op, 1, LINES[-1], "solid"), line("p99", op, 2, LINES[-2], "dashed")]
-    marks = [
-        {
-            "xAxis": entry.time_ms,
-            "lineStyle": {"color": (colour := COLOURS[ICONS[entry.kind][1]])},
-            "label": {
-                "formatter": ICONS[entry.kind][0],
-                "color": colour,
-                "distance": {"takeover": 12, "fill": 23}.get(entry.kind, 1),
-            },
-        }
-        for entry in view.timeline
-        if entry.kind in MARKED and entry.time_ms >= first_ms
-    ]
+    marks = []
+    for entry in view.timeline:
+        if entry.kind in MARKED and entry.time_ms >= first_ms:
+            colour = COLOURS[ICONS[entry.kind][1]]
+            distance = {"takeover": 12, "fill": 23}.get(entry.kind, 1)
+            label = {"formatter": ICONS[entry.kind][0], "color": colour, "distance": distance}
+            marks.append({"xAxis": entry.time_ms, "lineStyle": {"color": colour}, "label": label})
     for place in (0, -1):
         series[place]["markLine"] = {"symbol": "none", "silent": True, "label": {"show": not place}, "data": marks}
     words = {"color": grey, "hideOverlap": True}

@@ -25,14 +25,13 @@ from zkv.runtime.transport.secret import SecretSource
 from zkv.web.widgets import button, choice, html, run_blocking, section, set_choices
 
 LOAD_S: Final = 600.0
-KILL, PAUSE, PARTITION, DRAIN, ADD, RESTORE = ACTIONS = (
-    "Kill",
-    "Pause",
-    "Partition",
-    "Drain",
-    "Add a node",
-    "Restore all",
-)
+KILL: Final = "Kill"
+PAUSE: Final = "Pause"
+PARTITION: Final = "Partition"
+DRAIN: Final = "Drain"
+ADD: Final = "Add a node"
+RESTORE: Final = "Restore all"
+ACTIONS: Final = (KILL, PAUSE, PARTITION, DRAIN, ADD, RESTORE)
 
 
 class FaultActions:
@@ -128,6 +127,8 @@ class FaultsSection:
         if canary is not None:
             parts = [f"<b>{canary.lost} lost</b> of {canary.written:,} writes", f"{canary.errors} errors"]
             parts += [f"longest wait since the fault <b>{format_duration(canary.longest_ms)}</b>"]
-            parts += [f"{canary.doubled} applied twice"] * bool(canary.doubled)
-            parts += [f"{canary.vanished} keys missing (flushed, evicted or lost)"] * bool(canary.vanished)
+            if canary.doubled:
+                parts.append(f"{canary.doubled} applied twice")
+            if canary.vanished:
+                parts.append(f"{canary.vanished} keys missing (flushed, evicted or lost)")
             self._result.content = " · ".join(parts)

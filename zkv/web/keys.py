@@ -128,7 +128,9 @@ def _format_items(kv: Client, key: Key, header: Header) -> str:
 
     lines = job_lines(kv, key) if header.kind == QUEUE else []
     lines = lines or [brief.repr(item)[: 2 * ITEM_CHARS] for item in first_items(kv, key, header.kind, decode)]
-    return "\n".join(lines + [f"… and {header.length - len(lines):,} more"] * (header.length > len(lines)))
+    if header.length > len(lines):
+        lines.append(f"… and {header.length - len(lines):,} more")
+    return "\n".join(lines)
 
 
 class KeyTable:
@@ -192,7 +194,9 @@ class KeysSection:
                 button("List", self._list)
             self._table = KeyTable(self._choose)
             with line():
-                hint = " To create a key, list its full name, such as user:1 or ('events', 5)." * allow_changes
+                hint = ""
+                if allow_changes:
+                    hint = " To create a key, list its full name, such as user:1 or ('events', 5)."
                 self._position = html("List keys, then select one to follow its value." + hint, "small").classes("grow")
                 self._previous = button("Previous", partial(self._change_page, -1))
                 self._next = button("Next", partial(self._change_page, 1))
@@ -267,7 +271,8 @@ class KeysSection:
     async def _change_page(self, by: int) -> None:
         async with self._paging_lock:
             self._page = max(0, min(self._page + by, (len(self._keys) - 1) // PAGE_KEYS))
-            first, last = self._page * PAGE_KEYS, (self._page + 1) * PAGE_KEYS
+            first = self._page * PAGE_KEYS
+            last = (self._page + 1) * PAGE_KEYS
             more = await run_blocking(lambda: [*islice(self._remaining, max(0, last + 1 - len(self._keys)))])
             self._keys += more or ()
             shown = self._keys[first:last]
@@ -300,15 +305,21 @@ class KeysSection:
                 amount = counted(header.length, "item")
                 size = PAGE_BYTES
                 with self._client_for(key) as (kv, name):
-                    kind, text, is_literal = KIND_NAMES[header.kind], _format_items(kv, name, header), False
+                    kind = KIND_NAMES[header.kind]
+                    text = _format_items(kv, name, header)
+                    is_literal = False
             else:
                 kind, text, is_literal = _format_value(entry.value, size)
         except (ZkvError, ValueError, RecursionError) as error:
-            kind, text, is_literal = "", str(error), False
+            kind = ""
+            text = str(error)
+            is_literal = False
         primary, *backups = map(shard_map.name_of, shard_map.shards[shard].replicas)
         ttl = None if ttl_s is None or ttl_s == float("inf") else format_duration(1000 * ttl_s)
         expiry = f"expires in {ttl}" if ttl else "does not expire"
-        where = f"shard {shard} on {primary}" + f", backups on {', '.join(backups)}" * bool(backups)
+        where = f"shard {shard} on {primary}"
+        if backups:
+            where += f", backups on {', '.join(backups)}"
         return KeyDetails(
             entry.version,
             text,
@@ -326,7 +337,9 @@ class KeysSection:
         self._watch = background_tasks.create(self._follow(key))
 
     async def _follow(self, key: StoredKey) -> None:
-        self._key, self._details, self._edit.visible = key, KeyDetails(), False
+        self._key = key
+        self._details = KeyDetails()
+        self._edit.visible = False
         self._metadata.text = _display_name(key)
         self._value.text = ""
         self._history.text = ""
@@ -342,7 +355,8 @@ class KeysSection:
             self._edit.visible = not found.is_collection
             self._table.update(key, found)
             self._metadata.text = f"{_display_name(key)}: {found.metadata}"
-            self._value.text, self._history.text = found.text, "\n".join(earlier)
+            self._value.text = found.text
+            self._history.text = "\n".join(earlier)
             await asyncio.sleep(WATCH_S + found.size / BYTES_PER_S)
 
     def _open_editor(self) -> None:
@@ -377,9 +391,8 @@ class KeysSection:
 
         with self._editor.clear(), ui.card().style("width: 560px; align-items: stretch"):
             ui.label(_display_name(stored)).classes("details")
-            text = ui.textarea("Value (Python literal)", value=found.text * found.is_literal).props(
-                "outlined autofocus"
-            )
+            literal = found.text if found.is_literal else ""
+            text = ui.textarea("Value (Python literal)", value=literal).props("outlined autofocus")
             if not found.is_literal:
                 html("The current value cannot be written as a Python literal. Saving replaces it.", "small")
             with line():

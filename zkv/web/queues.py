@@ -68,7 +68,8 @@ def _printable(key: Key) -> str:
 
 def _title(source: Source) -> str:
     stream = f" of {_printable(source.stream)}" if isinstance(source, GroupId) else ""
-    return _printable(source.name) + stream + f" in {_printable(source.namespace)}" * bool(source.namespace)
+    namespace = f" in {_printable(source.namespace)}" if source.namespace else ""
+    return _printable(source.name) + stream + namespace
 
 
 def _cells(source: Source, row: QueueSummary | GroupSummary) -> tuple[str, ...]:
@@ -100,7 +101,7 @@ class _Table(Generic[K]):
             row, labels = self._rows[key]
             if self._body.default_slot.children[at] is not row:
                 row.move(target_index=at)
-            row.classes(replace="selected" * (key == selected))
+            row.classes(replace="selected" if key == selected else "")
             for label, text in zip(labels, texts, strict=True):
                 label.text = text
 
@@ -143,7 +144,8 @@ class QueuesSection:
                 self._note = ui.label().classes("total details")
                 self._state = choice("State", [ALL_STATES, *STATES]).on_value_change(self._follow_anew)
                 self._more = button("More jobs", self._show_more)
-            head = ("Job", "State", "Time", "Tries", "Priority", "Value", "Error", *[""] * allow_changes)
+            action_head = [""] if allow_changes else []
+            head = ("Job", "State", "Time", "Tries", "Priority", "Value", "Error", *action_head)
             self._jobs = _Table("jobs", head, self._add_job_cell)
             self._report = ui.label().classes("value scroll traceback")
         self._controls.visible = False
@@ -185,7 +187,10 @@ class QueuesSection:
         kinds = "queues and groups" if any(isinstance(queue, GroupId) for queue, _ in queues) else "queues"
         where = f"{kinds} {first + 1} to {first + len(rows)} of {len(queues):,}; select one to see its jobs"
         nothing = "no such queue has jobs" if wanted else "no queue has jobs"
-        self._position.text = f"the list is incomplete: {view.problem}" if view.problem else where if rows else nothing
+        if view.problem:
+            self._position.text = f"the list is incomplete: {view.problem}"
+        else:
+            self._position.text = where if rows else nothing
         self._previous.visible = self._next.visible = len(queues) > PAGE_QUEUES
         self._previous.enabled = first > 0
         self._next.enabled = first + PAGE_QUEUES < len(queues)
@@ -202,7 +207,8 @@ class QueuesSection:
         return label
 
     def _show_report(self, job_id: str | None) -> None:
-        self._reported, self._report.text = job_id, self._reports.get(job_id or "", "")
+        self._reported = job_id
+        self._report.text = self._reports.get(job_id or "", "")
 
     def _select(self, queue: Source) -> None:
         self._selected = queue
@@ -241,8 +247,10 @@ class QueuesSection:
             self._show_report(self._reported)
             self._note.text = f"{name}: {page.note}"
             self._more.visible = page.has_more and self._most < MAX_JOBS
-            has_old_jobs = queue in self._monitor.view.with_old_jobs
-            await asyncio.sleep(FOLLOW_S + page.size / BYTES_PER_S + OLD_JOBS_S * has_old_jobs)
+            pause_s = FOLLOW_S + page.size / BYTES_PER_S
+            if queue in self._monitor.view.with_old_jobs:
+                pause_s += OLD_JOBS_S
+            await asyncio.sleep(pause_s)
 
     @contextmanager
     def _inspect(self, queue: Source) -> Iterator[QueueInspector | GroupInspector]:
@@ -265,14 +273,18 @@ class QueuesSection:
                 limit = size + STATE_BYTES
                 for job in islice(inspector.jobs(state, most), most if getattr(summary, state) else 0):
                     cells = _printable(job.id), state, time_text(job), str(job.tries), str(job.priority)
-                    action = ["Revive" * (state == "dead")] * self._allow_changes
+                    caption = "Revive" if state == "dead" else ""
+                    action = [caption] if self._allow_changes else []
                     rows[job.id] = (*cells, value_preview(job, VALUE_CHARS), error_preview(job, VALUE_CHARS), *action)
                     reports[job.id] = error_report(job)
                     size = size + len(wire.pack(job.stored)) + len(job.cause)
                     if size > limit:
                         break
         counts = [getattr(summary, state) for state in states]
-        note = f"{len(rows):,} of {sum(counts):,} jobs" if rows else "no such jobs" if summary.jobs else "no jobs"
+        if rows:
+            note = f"{len(rows):,} of {sum(counts):,} jobs"
+        else:
+            note = "no such jobs" if summary.jobs else "no jobs"
         if isinstance(queue, GroupId):
             note = f"{len(rows):,} of {summary.dead:,} dead letters" if rows else "no dead letters"
         return JobsPage(rows, note, max(counts) > most, size, reports)
@@ -292,7 +304,10 @@ def job_lines(kv: Client, key: Key) -> list[str]:
 
     Return no line if the key is not that of a named queue. Raises ZkvError.
     """
-    if not isinstance(key, str) or (name := queue_name(key)) == key or kv.queue(name).key != key:
+    if not isinstance(key, str):
+        return []
+    name = queue_name(key)
+    if name == key or kv.queue(name).key != key:
         return []
     inspector = QueueInspector(kv, name, with_old_jobs=False)
     jobs = (job for state in STATES for job in islice(inspector.jobs(state, PREVIEW_JOBS), PREVIEW_JOBS))
