@@ -205,7 +205,7 @@ class KeyCheck:
         if self.resets or any(delete.client in (EXPIRED, EVICTED) for delete in deletes):
             return  # these can take effect several times
         if not self._vanished or any(
-            put.kind == "put" and put.outcome == OK and put.existed and put.is_between(self._vanished[-1], observer)
+            put.kind == "put" and put.is_acknowledged_write and put.is_between(self._vanished[-1], observer)
             for put in self.operations
         ):
             self._vanished.append(observer)
@@ -216,7 +216,9 @@ class KeyCheck:
         """Check condition 4: no other write lies between a write and the version that it replaced."""
         versions = sorted(self.writer_of)
         for write in self.operations:
-            if write.outcome != OK or not write.existed or write.saw is NOT_REPORTED or write.version is None:
+            if write.outcome != OK or not write.existed:
+                continue
+            if write.saw is NOT_REPORTED or write.version is None:
                 continue
             before: list[tuple[Operation, Position]] = [
                 entry for entry in self._unread if entry[0].end_ms < write.start_ms

@@ -56,6 +56,11 @@ class Operation:
     from_watch: bool = False
     """Whether this read is a watch event. Its version is committed, but may have been overwritten already."""
 
+    @property
+    def is_acknowledged_write(self) -> bool:
+        """Whether this is a write that is known to have changed the entry."""
+        return self.kind != "get" and self.outcome == OK and self.existed
+
     def may_reach(self, position: Position) -> bool:
         """Return whether this write may have taken effect at `position` or later."""
         if self.outcome == NOT_DONE or (self.outcome == OK and not self.existed):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable
 
-from zkv.checkers.observations import MANAGER, MAY_EXPIRE, OK, Operation, Scan, WatchSpan
+from zkv.checkers.observations import MANAGER, MAY_EXPIRE, Operation, Scan, WatchSpan
 from zkv.checkers.violations import Violation
 from zkv.core.protocol import wire
 
@@ -21,12 +21,7 @@ def check_watches(
     done: dict[int, dict[int, Operation]] = defaultdict(dict)
     for key, found in operations.items():
         for operation in found:
-            if (
-                operation.kind != "get"
-                and operation.outcome == OK
-                and operation.existed
-                and operation.client != MANAGER
-            ):
+            if operation.is_acknowledged_write and operation.client != MANAGER:
                 done[shard_of(key)][operation.version or 0] = operation
     for watched in watches:
         versions = [event.version for event in watched.events]
@@ -65,10 +60,7 @@ def exists_throughout(operations: list[Operation], scan: Scan) -> bool:
     written = [
         operation.version or 0
         for operation in operations
-        if operation.kind not in ("get", "delete")
-        and operation.outcome == OK
-        and operation.existed
-        and operation.end_ms < scan.start_ms
+        if operation.is_acknowledged_write and operation.kind != "delete" and operation.end_ms < scan.start_ms
     ]
     return bool(written) and not any(
         operation.kind == "delete" and operation.start_ms <= scan.end_ms and operation.may_reach(max(written))

@@ -382,7 +382,14 @@ _REASONS = {
 def _cycle_violation(cycle: _Cycle) -> Violation:
     """Return a violation that names the anomaly, and explains why each transaction must precede the next."""
     kinds = Counter(edge.kind for _, edge in cycle)
-    anomaly = "G2" if kinds[RW] > 1 else "G-single" if kinds[RW] else "G1c" if kinds[WR] else "G0"
+    if kinds[RW] > 1:
+        anomaly = "G2"
+    elif kinds[RW]:
+        anomaly = "G-single"
+    elif kinds[WR]:
+        anomaly = "G1c"
+    else:
+        anomaly = "G0"
     lines = [f"{anomaly}{'-realtime' if kinds[REAL_TIME] else ''}: {len(cycle)} transactions form a cycle:"]
     for number, (transaction, edge) in enumerate(cycle[:MAX_SHOWN], 1):
         reason = _REASONS[edge.kind].format(source=f"T{number}", target=f"T{number % len(cycle) + 1}", key=edge.key)

@@ -162,12 +162,9 @@ class ExpiryCheck(KeyCheck):
         if last is None or last.kind == "delete" or read.stale:
             return
         for operation in self.operations:
-            if (
-                operation.kind == "get"
-                or operation.outcome == NOT_DONE
-                or operation.start_ms > read.end_ms
-                or operation.client == EXPIRED
-            ):
+            if operation.kind == "get" or operation.outcome == NOT_DONE:
+                continue  # it has written nothing
+            if operation.start_ms > read.end_ms or operation.client == EXPIRED:
                 continue
             if operation is not last and not operation.may_reach((last.version or 0) + 1):
                 continue
@@ -202,19 +199,17 @@ class ExpiringCounterCheck(KeyCheck):
                 self._fail("wrong-result", "an increment without a TTL created a counter", creator)
             self._check_lifetime(creator, expiries)
         for operation in self.operations:
-            if operation.kind == "incr" and operation.outcome == OK and operation.ttl_ms and not operation.existed:
+            may_create = operation.kind == "incr" and operation.ttl_ms
+            if may_create and operation.outcome == OK and not operation.existed:
                 self._fail("wrong-result", "an increment with a TTL did not create a missing counter", operation)
 
     def _check_lifetime(self, creator: Operation, expiries: list[int]) -> None:
         first = creator.version or 0
         end = min((version for version in expiries if version > first), default=float("inf"))
         for operation in self.operations:
-            if (
-                operation.outcome != OK
-                or operation.stale
-                or operation.from_watch
-                or operation.start_ms <= creator.end_ms
-            ):
+            if operation.outcome != OK or operation.start_ms <= creator.end_ms:
+                continue
+            if operation.stale or operation.from_watch:  # these may show an earlier state
                 continue
             found = (
                 operation.value is not None if operation.kind == "get" else operation.existed and operation.result > 1

@@ -131,7 +131,8 @@ def main(
         return
     if plant is not None:
         _check_mutations([plant], "--plant")
-    if minutes is not None and (hunting or seeds is not None or seed is not None):
+    has_seeds = seeds is not None or seed is not None
+    if minutes is not None and (hunting or has_seeds):
         raise click.UsageError("--minutes cannot be combined with --seeds, --seed or --hunt")
     if parts and any(mix.values()):
         raise click.UsageError("--parts cannot be combined with options that select a part, such as --disks")
@@ -187,7 +188,8 @@ def main(
 @contextmanager
 def _progress(seeds: int, minutes: float | None, *, quiet: bool) -> Iterator[Callable[[int], None]]:
     """Show a progress bar on a terminal. Yield a function to call with the number of finished seeds."""
-    if quiet or not is_terminal() or (seeds == 1 and minutes is None):
+    is_one_seed = seeds == 1 and minutes is None
+    if quiet or not is_terminal() or is_one_seed:
         yield lambda done: None
         return
     began_s = time.monotonic()
@@ -220,7 +222,8 @@ def _search_mutations(
     _check_mutations(names, "--plants")
     survivors = 0
     for catch in search_mutations(names, first_seed, seeds, run):
-        survivors += catch.seed is None
+        if catch.seed is None:
+            survivors += 1
         if as_json:
             click.echo(json.dumps(catch._asdict()))
         else:

@@ -159,7 +159,8 @@ class DirectNetwork:
         self.connections[opener.pid, node.pid] = self._by_route[connection.route] = connection
 
         def finish() -> None:
-            if connection.is_broken or not node.alive or node.paused or self._is_partitioned(node, opener):
+            is_running = node.alive and not node.paused
+            if connection.is_broken or not is_running or self._is_partitioned(node, opener):
                 self._close(connection)
             else:
                 connection.is_ready = True
@@ -211,14 +212,17 @@ class DirectNetwork:
         clock = self._sim.clock
         frames = connection.in_flight[receiver]
         is_reply = receiver is connection.opener
-        while frames and receiver.alive and not connection.is_broken and (connection.is_ready or not is_reply):
+        while frames and receiver.alive and not connection.is_broken:
+            if is_reply and not connection.is_ready:
+                break
             due_ms = max(frames[0][0], connection.stalled_until_ms)
             if self._is_partitioned(sender, receiver):
                 due_ms = max(due_ms, clock.now_ms + RETRANSMIT_MS)
             if due_ms > clock.now_ms:
                 clock.at(due_ms, lambda: self._advance(connection, sender, receiver))
                 return
-            connection.owes_reply &= not is_reply
+            if is_reply:
+                connection.owes_reply = False
             self._sim.counters["direct frames after the close"] += not connection.is_ready
             source = DirectPeer(connection.node.boot) if is_reply else connection.route
             if not self._deliver(sender.pid, receiver.pid, (source, frames.popleft()[1])):

@@ -272,7 +272,8 @@ class NodeProcess(SimulatedProcess):
         self.inbox = others
         sent = self._step_core(frames, now_ms, (), is_full_step=False)
         self._direct_loop.after_direct_step(sent)
-        if self.inbox or self.events or self.direct_changes or self.is_terminated:
+        has_input = self.inbox or self.events or self.direct_changes
+        if has_input or self.is_terminated:
             self._direct_loop.end()
             self.wake_in(0.0)
 
@@ -423,8 +424,11 @@ class ManagerProcess(SimulatedProcess):
             clock_id=self.clock_id,
         )
         self.apply_reconfig_rates()
-        self.wall_ms = int(sim.clock.now_ms) + WALL_MS + sim.rng.choice((0, 0, -(10**7), 10**7)) * sim.has_wrong_clocks
+        jump_ms = sim.rng.choice((0, 0, -(10**7), 10**7))
+        self.wall_ms = int(sim.clock.now_ms) + WALL_MS
         """The wall clock at the start. It may have jumped, which must not affect expiries."""
+        if sim.has_wrong_clocks:
+            self.wall_ms += jump_ms
         is_stale = stored is None or stored.map.version < sim.map.version
         if is_stale and (sim.has_wrong_clocks or not sim.has_drives):  # disks remember their epochs
             # New clusters and shards get higher versions than earlier ones, unless the clock was set back or epochs
@@ -573,7 +577,8 @@ class ClientProcess(SimulatedProcess):
         now_ms = call.started_ms
         self.sim.counters.update(op_counter(number) for number in (op if isinstance(op, bytes) else (op,)))
         self.calls[call] = context
-        if self.fast_path_rng.random() < 0.8 and (fast := self.core.send_fast(call, now_ms)) is not None:
+        fast = self.core.send_fast(call, now_ms) if self.fast_path_rng.random() < 0.8 else None
+        if fast is not None:
             self.sim.counters["calls on the fast path"] += 1
             self.sim.from_client(self, *fast)
             self.wake_at(self.core.next_wake_ms)

@@ -116,10 +116,11 @@ class Scanner:
                     return
             self._continue_or_finish()
 
+        flags = wire.FOR_DUMP if self.mode == wire.SCAN_FROZEN else 0
         call: Call = self.client.submit(
             operations.SCAN,
             [""] * len(shards),
-            [self.number | wire.FOR_DUMP * (self.mode == wire.SCAN_FROZEN)] * len(shards),
+            [self.number | flags] * len(shards),
             PAGE_MS,
             ([], on_pages),
             operands=list(self.cursors.values()),
@@ -275,7 +276,8 @@ class Watcher:
             for shard in shards:
                 self.open[shard] = WatchSpan(shard, start[shard], start[shard], prefix=self.prefix)
                 self.sim.history.watches.append(self.open[shard])
-            self._watches[watch], is_pinned = None, bool(watch._pin_id())
+            self._watches[watch] = None
+            is_pinned = bool(watch._pin_id())
             try:
                 yield from self._read(watch)
             except WatchLost:
@@ -312,8 +314,10 @@ class Watcher:
             if event is not None:
                 self._record_event(event, began_ms)
             self._record_position(watch)
-            if not watch._ready and (pause_s := rng.choice(READER_PAUSES_S)):
-                yield Pause(pause_s)
+            if not watch._ready:
+                pause_s = rng.choice(READER_PAUSES_S)
+                if pause_s:
+                    yield Pause(pause_s)
 
     def _drain(self, watch: _Watch, began_ms: float) -> Procedure[None]:
         """Call `poll(0)` until it returns None, and check that it has then delivered what was committed before."""

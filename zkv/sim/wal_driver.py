@@ -111,7 +111,8 @@ class WalDriver:
             return
         if port.needs_header and not port.state.wal.disk.is_full:
             self._roll()
-        drive.is_marked &= port.recovered.is_incomplete and bool(port.recovered.shards)
+        if not port.recovered.is_incomplete or not port.recovered.shards:
+            drive.is_marked = False
         if len(drive.segments) > 1:
             self._compact()
         if port.state.wal.disk.is_short and drive.retired and not port.state.wal.records:
@@ -130,7 +131,8 @@ class WalDriver:
             port.on_appended((len(drive) - 1, 0))
             if self.trouble != REWRITING:
                 self._sim.counters["paused WALs resumed"] += self.trouble == PAUSED
-                self.trouble, self.logged = "", dict(port.state.storage.store.positions)
+                self.trouble = ""
+                self.logged = dict(port.state.storage.store.positions)
             return True
         if has_failed or self.trouble == REWRITING:
             self._sim.counters["paused WALs excused"] += port.is_excused
@@ -178,7 +180,8 @@ class WalDriver:
         drive = self._drive
         begin, end = drive.segments[:2]
         if begin + self._compacted < end:
-            if self._take_room(len(old := drive[begin + self._compacted])):
+            old = drive[begin + self._compacted]
+            if self._take_room(len(old)):
                 for entries in entries_in([old]):
                     self._port.compact(entries)
                 self._compacted += 1
@@ -197,7 +200,10 @@ class WalDriver:
                 room.is_short or self._sim.disk_rng.random() < IN_PLACE_SHARE
             )
             self._port.on_rewrite_started(len(drive) - 1)
-            self.trouble, self._rewriting, drive.is_marked = REWRITING, self._rewrite(in_place=in_place), True
+            rewriting = self._rewrite(in_place=in_place)
+            self.trouble = REWRITING
+            self._rewriting = rewriting
+            drive.is_marked = True
         next(self._rewriting, None)
         self._append(self._port.take_records())
 
@@ -215,6 +221,8 @@ class WalDriver:
             self._retire(end)
         yield from port.add_unlogged() if in_place else port.rewrite()
         self._retire(first)
-        self.trouble, self._rewriting, self.logged = "", None, dict(port.state.storage.store.positions)
+        self.trouble = ""
+        self._rewriting = None
+        self.logged = dict(port.state.storage.store.positions)
         self._sync(len(drive), port.state.wal.appends)
         self._sim.counters["WALs repaired in place"] += in_place

@@ -60,7 +60,10 @@ class AccessChecker:
     def check_call(self, right: Right, started_ms: float, nodes: Collection[str], *, was_served: bool) -> bool:
         """Check a call that was served or refused, and to which `nodes` have replied. Return whether it was checked."""
         ruling = self._rulings.get(right)
-        if not self.is_active or ruling is None or started_ms < ruling.since_ms or not ruling.silent.isdisjoint(nodes):
+        if not self.is_active or ruling is None:
+            return False
+        # The change binds only the calls that started after it, at the nodes that have confirmed it.
+        if started_ms < ruling.since_ms or not ruling.silent.isdisjoint(nodes):
             return False
         if was_served and not ruling.is_granted:
             raise Violation("revoked-access", f"{sorted(nodes)} served {right}, revoked at {ruling.since_ms:.1f} ms")

@@ -168,8 +168,10 @@ class StepChecker:
         correct estimate of a node's clock with a worse one (SAFETY 26).
         """
         core = process.core
-        if core.pending_peers.awaited and (dead := core.pending_peers.awaited.keys() - core.map.living - {MANAGER}):
-            raise Violation("stuck-call", f"{process.pid} still expects replies from dead nodes: {dead}")
+        if core.pending_peers.awaited:
+            dead = core.pending_peers.awaited.keys() - core.map.living - {MANAGER}
+            if dead:
+                raise Violation("stuck-call", f"{process.pid} still expects replies from dead nodes: {dead}")
         for boot, link in process.stepped_core.state.links.items():
             known = process.seen_clocks.get(link)
             if link.offset_ms is None or known == (link.clock_ms, link.offset_ms):
@@ -197,8 +199,10 @@ class StepChecker:
             return
         offsets_ms = process.member_offsets_ms
         for node in self._sim.by_boot.values():
-            if node.core.map.cluster == cluster and (cluster_ms := node.core.state.clock.at(node.now_ms())):
-                offsets_ms[node] = max(offsets_ms.get(node, -inf), cluster_ms - node.now_ms())
+            if node.core.map.cluster == cluster:
+                cluster_ms = node.core.state.clock.at(node.now_ms())
+                if cluster_ms:
+                    offsets_ms[node] = max(offsets_ms.get(node, -inf), cluster_ms - node.now_ms())
         if not clock.is_known:
             return
         process.knows_time = True

@@ -339,12 +339,8 @@ class CommitChecker:
                 raise Violation(
                     "wrong-backfill", f"{core.name} reported a learner that has not acknowledged all committed writes"
                 )
-            if (
-                backfill.joined
-                and not backfill.reported
-                and acked >= max(backfill.last_seq, mark)
-                and core.backfills.is_durable(backfill)
-            ):
+            is_unreported = backfill.joined and not backfill.reported
+            if is_unreported and acked >= max(backfill.last_seq, mark) and core.backfills.is_durable(backfill):
                 raise Violation("wrong-backfill", f"{core.name} has not reported a learner whose backfill is complete")
 
     def _check_history(self, process: NodeProcess, shard: int) -> None:
@@ -413,7 +409,9 @@ class CommitChecker:
             for key in {**tables[0], **tables[1]}:
                 mine = node.with_value(tables[0].get(key, ABSENT))
                 theirs = other.with_value(tables[1].get(key, ABSENT))
-                if mine == theirs or version_of(mine) > base or (is_tombstone(mine) and is_tombstone(theirs)):
+                if mine == theirs or version_of(mine) > base:
+                    continue
+                if is_tombstone(mine) and is_tombstone(theirs):
                     continue
                 if mine == ABSENT and is_member(key) and self._is_collected(shard, key, base):
                     continue
@@ -518,14 +516,12 @@ class CommitChecker:
                 self._check_hidden(core, shard, version)
 
     def _check_hidden(self, core: Node, shard: int, version: int) -> None:
-        if (
-            version in self._uncommitted[shard]
-            and version not in self._maybe_committed[shard]
-            and core.boot in core.map.shards[shard].replicas
-            and version_of(core.state.storage.store.tables[shard].get(self.writes[shard][version].key, ABSENT))
-            == version
-            and core.read_leases.is_committed(shard, version, {})
-        ):
+        if version not in self._uncommitted[shard] or version in self._maybe_committed[shard]:
+            return
+        if core.boot not in core.map.shards[shard].replicas:
+            return
+        entry = core.state.storage.store.tables[shard].get(self.writes[shard][version].key, ABSENT)
+        if version_of(entry) == version and core.read_leases.is_committed(shard, version, {}):
             raise Violation(
                 "uncommitted-read", f"{core.name} would return uncommitted version {version:#x} of shard {shard}"
             )

@@ -38,7 +38,8 @@ def _start_side(sim: SimCluster, names: Collection[str], stored: StoredState | N
     side = UncheckedCluster(sim.rng.getrandbits(32), sim.settings)
     for process in side.processes.values():
         process.kill()
-    side.drives, side.map = {name: sim.drives[name] for name in names}, sim.map
+    side.drives = {name: sim.drives[name] for name in names}
+    side.map = sim.map
     side.by_boot.update(sim.by_boot)
     side.restart_manager_on(stored)
     copies = {name: complete_copies(side.start_node(name).core) for name in sim.nodes}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from operator import attrgetter
 
-from zkv.checkers.linearizability import MANAGER, OK, History, Operation
+from zkv.checkers.linearizability import MANAGER, History, Operation
 from zkv.checkers.violations import Violation
 from zkv.core.shardmap import shard_of
 from zkv.sim.checks.write_ledger import DumpedShard, WriteLedger
@@ -32,4 +32,4 @@ def check_one_moment(snapshots: Sequence[DumpedShard], history: History, ledger:
 
 
 def _is_acknowledged_write(operation: Operation) -> bool:
-    return operation.kind != "get" and operation.outcome == OK and operation.existed and operation.client != MANAGER
+    return operation.is_acknowledged_write and operation.client != MANAGER

@@ -152,7 +152,8 @@ class CheckedPeerFrames(PeerFrames):
         super()._on_read_lease(source, header, frame)
         for _, reply in self.state.outbox.frames[before:]:
             grant = read(ReadGrant, reply)
-            until_ms = min(group.until_ms for shard in grant.shards if (group := self.node.primary.group_of[shard]))
+            groups = (self.node.primary.group_of[shard] for shard in grant.shards)
+            until_ms = min(group.until_ms for group in groups if group)
             if self.state.now_ms + grant.duration_ms > until_ms + ROUNDING_MS:
                 raise Violation(
                     "invalid-lease", f"{self.node.name} granted a read lease that outlasts its own lease (SAFETY 13)"

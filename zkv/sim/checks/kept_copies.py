@@ -90,8 +90,12 @@ class CopyChecker:
         if has != had:
             self._last_held.setdefault(process.boot, {}).update(has)
             for shard, position in had.items():
-                if has.get(shard, 0) < position and (reason := self._objection(core, shard, position, has)):
-                    raise Violation("discarded-copy", f"{process.pid} discarded its copy of shard {shard}, {reason}")
+                if has.get(shard, 0) < position:
+                    reason = self._objection(core, shard, position, has)
+                    if reason:
+                        raise Violation(
+                            "discarded-copy", f"{process.pid} discarded its copy of shard {shard}, {reason}"
+                        )
         if core.state.storage.stale.loading or process.boot in self._loading:
             for shard in self._loading.pop(process.boot, set()) - core.state.storage.stale.copies.keys():
                 self._check_loaded(process, shard, had[shard])

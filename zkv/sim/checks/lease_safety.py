@@ -252,7 +252,9 @@ class LeaseChecker:
             return
         for boot, other in self._processes.items():
             shards = other.core.map.shards
-            if other is process or not other.alive or not shards or shards[shard].epoch >= entry.epoch:
+            if other is process or not other.alive:
+                continue
+            if not shards or shards[shard].epoch >= entry.epoch:
                 continue
             known = shards[shard]
             ended = self._ending_version(shard, known.epoch)

@@ -249,10 +249,12 @@ class Liveness:
         sim = self.sim
         total_bytes = 0
         for shard, entry in enumerate(sim.map.shards):
-            if entry.replicas and (primary := sim.by_boot[entry.primary]).alive:
-                exported = primary.core.state.storage.history.export([shard])
-                copies = max(len(entry.learners), sim.settings.replicas - len(entry.replicas))
-                total_bytes += copies * sum(size_of(event.value) for rows, _ in exported for _, event in rows)
+            if entry.replicas:
+                primary = sim.by_boot[entry.primary]
+                if primary.alive:
+                    exported = primary.core.state.storage.history.export([shard])
+                    copies = max(len(entry.learners), sim.settings.replicas - len(entry.replicas))
+                    total_bytes += copies * sum(size_of(event.value) for rows, _ in exported for _, event in rows)
         return 1000 * total_bytes / sim.settings.fill_bytes_per_s
 
     def _is_fully_replicated(self) -> bool:

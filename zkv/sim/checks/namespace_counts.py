@@ -37,7 +37,7 @@ def check_namespace_counts(process: NodeProcess, counters: Counter[str]) -> None
             expected = set(sizes) if ledger.is_listed(name) else listed.intersection(sizes)
             compare(f"the keys of {name!r} in shard {shard}", listed, expected)
             counters[LISTS_COMPARED] += bool(listed)
-            list_bytes = LIST_BYTES * bool(listed) + LISTED_KEY_BYTES * len(listed)
+            list_bytes = LIST_BYTES + LISTED_KEY_BYTES * len(listed) if listed else 0
             index_bytes += list_bytes
             optional_bytes += 0 if name in ledger.accounts else list_bytes
             if ledger.is_counted(name):

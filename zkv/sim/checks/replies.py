@@ -154,7 +154,8 @@ class ReplyChecker:
             if write is None or status not in (wire.OK, wire.UNMET):
                 continue
             # A retry may be given the result of an earlier attempt.
-            if 0 < write.expires_ms <= arrived_ms and (not batch or (status == wire.UNMET and attempt == 1)):
+            is_evaluated_now = not batch or (status == wire.UNMET and attempt == 1)
+            if 0 < write.expires_ms <= arrived_ms and is_evaluated_now:
                 raise Violation(
                     "late-expiry", f"{core.name} returned {write}, which had expired before the request arrived"
                 )

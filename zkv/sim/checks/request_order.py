@@ -64,8 +64,10 @@ class ExecutionOrder:
 def _operations_at(request: ClientRequest, at: int) -> list[tuple[Any, int]]:
     """Return (key, operation) of everything that a request does to users' keys at one position."""
     op = request.op_at(at)
-    if op == operations.ATOMIC and request.values and (step := request.values[at]):
-        return [*((read.key, operations.GET) for read in step.reads), *((own.key, own.op) for own in step.ops)]
+    if op == operations.ATOMIC and request.values:
+        step = request.values[at]
+        if step:
+            return [*((read.key, operations.GET) for read in step.reads), *((own.key, own.op) for own in step.ops)]
     if op in (operations.SCAN, operations.RANGE):
         return [(_ANY_KEY, op)]
     return [(request.keys[at], op)] if operations.TABLE[op].kind in ("key", "cached read", "collection") else []

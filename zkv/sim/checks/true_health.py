@@ -89,7 +89,9 @@ def _is_blocked(sim: SimCluster, primary: NodeProcess, backup: NodeProcess) -> b
     members = sim.map.members
     stream = peers.outgoing.get(backup.boot)
     are_up = all(_runs(node) and node.boot in members and members[node.boot].state == UP for node in (primary, backup))
-    return sim.manager.alive and are_up and backup.boot in peers.backups and bool(stream and stream.unacked)
+    has_unacked = bool(stream and stream.unacked)
+    is_waiting = backup.boot in peers.backups and has_unacked
+    return sim.manager.alive and are_up and is_waiting
 
 
 def _names_stall(status: Mapping[str, Any], primary: NodeProcess, backup: NodeProcess) -> bool:

@@ -44,7 +44,9 @@ def edition_at(process: NodeProcess, key: bytes) -> int | None:
         prefix = member_prefix(shard, header.generation)
         members = store.collections.members.select(shard, prefix, prefix + END, 2**20)
         texts = members + [store.value(shard, member) for member in members]
-        needed = [prefix] + [prefix + STATE, prefix + GROUP + GROUP_NAME] * (header.kind == STREAM)
+        needed = [prefix]
+        if header.kind == STREAM:
+            needed += [prefix + STATE, prefix + GROUP + GROUP_NAME]
         if len(members) <= header.length:
             raise Violation("wrong-load", f"{process.pid} has only {members} for the {header} of {key!r}")
     found = {tuple(map(int, row)) for row in _LABEL.findall(b"".join(text for text in texts if type(text) is bytes))}

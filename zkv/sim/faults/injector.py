@@ -509,7 +509,12 @@ class FaultInjector:
             return
         formed = [state for state in sim.state_history if state.map.version]
         choice = self.rng.random()
-        stored = None if choice < 0.2 else formed[-2:][0] if choice < 0.6 else self.rng.choice(formed)
+        if choice < 0.2:
+            stored = None
+        elif choice < 0.6:
+            stored = formed[-2:][0]  # the last but one, or the only one
+        else:
+            stored = self.rng.choice(formed)
         sim.crash_manager()
 
         def start() -> None:

@@ -63,6 +63,7 @@ def random_limits(rng: random.Random) -> Iterator[None]:
         (scan, "MAX_SCANS", rng.choice((1, 256))),
         (multi_shard_scans, "SMALL_SCAN_KEYS", rng.choice((2, 5, 1024))),
         (expiration, "RECLAIMED_AT_ONCE", rng.choice((1, 512))),
+        # This is drawn in place, because the order of the draws determines what a seed does.
         (memory_limit, "EVICTED_AT_ONCE", evicted := rng.choice((8, 2048))),
         (memory_limit, "EVICTED_PER_TICK", evicted // 4),
         (watch, "REPLY_EVENTS", rng.choice((100, 4096))),
@@ -115,8 +116,8 @@ def large_cluster_mode(seed: int) -> Iterator[None]:
         (shardmap, "LARGE", 0),
         (rearrange, "SLICE_WORK", 50),
         (relay_tree, "FAN_OUT", 1 + seed % 2),
-        (relay_tree, "SHORT_BYTES", 120 * (seed % 3 == 0)),
-        (relay_tree, "URGENT_BYTES", 1000 * (seed % 5 > 1)),
+        (relay_tree, "SHORT_BYTES", 120 if seed % 3 == 0 else 0),
+        (relay_tree, "URGENT_BYTES", 1000 if seed % 5 > 1 else 0),
     ]
     with overridden(chosen if seed % 7 == 3 else []):
         yield

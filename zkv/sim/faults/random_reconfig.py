@@ -43,8 +43,10 @@ class RandomManager(Manager):
             return self._drop_backup(dismissed)
         if not hasattr(self, "_rng"):
             self._rng = random.Random(self.boot)
-        if self.cancel_rate and self._rng.random() < self.cancel_rate and (cancelled := self._cancel_backfill()):
-            return cancelled
+        if self.cancel_rate and self._rng.random() < self.cancel_rate:
+            cancelled = self._cancel_backfill()
+            if cancelled:
+                return cancelled
         if not self.change_rate or self._rng.random() >= self.change_rate:
             return None
         version = old.version + 1

@@ -50,7 +50,13 @@ class Appends:
         rng = self._rng
         keys = rng.sample(KEYS, rng.choice((1, 2, 4)))
         write_share = rng.choice((0.1, 0.6, 1.0))
-        return [Command(rng.choice(keys), self._part.unique() * (rng.random() < write_share)) for _ in range(count)]
+        commands = []
+        for _ in range(count):
+            key = rng.choice(keys)
+            word = self._part.unique()
+            is_write = rng.random() < write_share
+            commands.append(Command(key, word if is_write else ""))
+        return commands
 
     def _begin(self, redis: Redis, commands: list[Command]) -> Transaction:
         transaction = self._part.begin(redis.server.pid)
@@ -137,7 +143,8 @@ class Appends:
         watched = [Command(key) for key in rng.sample(KEYS, rng.choice((0, 1, 1, 2)))]
         if hot_key:
             commands.insert(0, Command(hot_key, part.unique()))
-            watched *= rng.random() < 0.2
+            if rng.random() >= 0.2:
+                watched = []
         with part.connect() if server is None else Redis(server) as redis:
             seen = []
             for read in watched:
@@ -146,7 +153,7 @@ class Appends:
                 await asyncio.sleep(part.moment_s())
             transaction = self._begin(redis, commands)
             # No batch can contain this command, so the EXEC then runs as a transaction function.
-            extra = ["LMOVE nothing nowhere LEFT LEFT"] * (rng.random() < 0.4)
+            extra = ["LMOVE nothing nowhere LEFT LEFT"] if rng.random() < 0.4 else []
             *_, reply = await redis.pipeline("MULTI", *map(str, commands), *extra, "EXEC")
             replies = seen + reply[: len(commands)] if isinstance(reply, list) else reply
             self._finish(transaction, watched + commands, replies)

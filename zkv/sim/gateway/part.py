@@ -39,7 +39,8 @@ class GatewayPart(Servers):
         appends = Appends(self)
         pops = Pops(self)
         messages = Messages(self)
-        self._messages, self._timeouts = messages, Timeouts(self)
+        self._messages = messages
+        self._timeouts = Timeouts(self)
         private: list[Activity] = [
             *(partial(dialogues.run_script, self, script) for script in dialogues.SCRIPTS),
             *(partial(dialogues.run_session, self, script) for script in dialogues.SESSIONS),

@@ -127,8 +127,10 @@ class GroupWorkload(ClientWorkload):
             shard = self.actions.shard_of(stream.key)
             known = process.core.map
             is_replica = process.alive and known.version and process.boot in known.shards[shard].replicas
-            if is_replica and (stored := stream_at(process, shard, as_stored(stream.key))) is not None:
-                yield stream.key, stored
+            if is_replica:
+                stored = stream_at(process, shard, as_stored(stream.key))
+                if stored is not None:
+                    yield stream.key, stored
 
     def _check_copies(self, process: NodeProcess) -> None:
         for key, stored in self._copies(process):
@@ -136,7 +138,8 @@ class GroupWorkload(ClientWorkload):
             self.sim.counters["replicas of groups checked"] += 1
 
     def _check_sometimes(self, process: NodeProcess, applied: list[WritesPart]) -> None:
-        self._writing_steps += bool(applied)
+        if applied:
+            self._writing_steps += 1
         if applied and self._writing_steps % STORED_INTERVAL == 0:
             self._check_copies(process)
 

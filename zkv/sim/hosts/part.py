@@ -127,7 +127,8 @@ class HostPart(Part):
             with suppress(*FAILURES):
                 await activity()
 
-        self._tasks.append((host, task := host.start(work())))
+        task = host.start(work())
+        self._tasks.append((host, task))
         return task
 
     # --- For activities -----------------------------------------------------------------------------------------------
@@ -173,7 +174,8 @@ class HostPart(Part):
     def finish(self, transaction: Transaction, outcome: str) -> None:
         """Record the outcome of a transaction."""
         if self.has_all_data:
-            transaction.outcome, transaction.end_ms = outcome, self.now_ms
+            transaction.outcome = outcome
+            transaction.end_ms = self.now_ms
 
     # --- Faults -------------------------------------------------------------------------------------------------------
 

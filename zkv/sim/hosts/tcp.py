@@ -70,7 +70,9 @@ class TcpConnection(asyncio.Transport):
 
     def _read(self, *arrived: bytes) -> None:
         self._unread += arrived
-        while self._unread and not (self._is_closed or self._is_paused or self._has_read_eof):
+        while self._unread:
+            if self._is_closed or self._is_paused or self._has_read_eof:
+                break
             data = self._unread.popleft()
             if data:
                 self._protocol.data_received(data)
@@ -81,7 +83,8 @@ class TcpConnection(asyncio.Transport):
 
     def write(self, data: Any) -> None:
         if not self._is_closed:
-            self.has_written_after_eof |= self._has_read_eof
+            if self._has_read_eof:
+                self.has_written_after_eof = True
             self._transmit(self._client, partial(self.reader.feed_data, data))
 
     def close(self) -> None:

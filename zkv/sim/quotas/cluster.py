@@ -49,7 +49,8 @@ class QuotaCluster(OperatedCluster):
             def has_change(node: NodeProcess) -> bool:
                 return bool(node.core.state.quotas.table.version == progress["version"])
 
-            self._confirmed[name], self._confirmed_version = policy, progress["version"]
+            self._confirmed[name] = policy
+            self._confirmed_version = progress["version"]
             absent = [node for node in self.nodes.values() if not has_change(node)]
             self._uninformed[name] = {node for node in absent if node.name in progress["silent"] or not is_member(node)}
             self.record_witnesses("policies", has_change)
@@ -102,9 +103,11 @@ class QuotaCluster(OperatedCluster):
         self.counters[SPREAD] += move is None and process.core.state.outliers.move is not None
         after = process.core.state.policies
         self.counters[RECOVERED] += not was_decided and after.table.digest != digest
-        is_newly_decided = after.is_decided and process.core.map.version and (after is not before or not was_decided)
+        is_decided = after.is_decided and process.core.map.version
+        is_newly_decided = is_decided and (after is not before or not was_decided)
         if is_newly_decided and process is self.manager and process.alive:
-            self.keeps_policies &= not self.may_have_lost_change("policies", process)
+            if self.may_have_lost_change("policies", process):
+                self.keeps_policies = False
             self.check_policies()
 
     def check_policies(self) -> None:

@@ -59,7 +59,7 @@ class ExcessTrial(QuotaTrial):
 
     def _offer(self, total: int, *, is_uneven: bool, reserved_bytes: int = 0) -> None:
         """Put so many values at once. Each may succeed, be refused or time out."""
-        keys = list(self._new_keys(total, in_one_shard=total * is_uneven))
+        keys = list(self._new_keys(total, in_one_shard=total if is_uneven else 0))
         self._submit(operations.PUT, keys, QUOTA_BYTES // VALUES_PER_QUOTA, OFFER_MS)
         self._wait(bool, 2 * OFFER_MS)
         if self._is_exceeded(reserved_bytes):

@@ -98,15 +98,17 @@ class QuotaTrial:
         quota_bytes = self._quota_bytes
         length = self._quota_bytes // VALUES_PER_QUOTA
         most_bytes = CLEARLY_UNDER * quota_bytes - length - ENTRY_BYTES
-        for key in self._new_keys(WRITES, in_one_shard=WRITES // 2 * is_uneven):
+        for key in self._new_keys(WRITES, in_one_shard=WRITES // 2 if is_uneven else 0):
             before = self.sizes()
             (status,) = self._call(operations.PUT, [key], length)
             after = self.sizes()
             has_room = sum(before.values()) <= most_bytes
             if status != wire.OK and (has_room or self._evicts):
                 raise Violation("wrong-refusal", f"a write was refused, although {self._describe(before)}")
-            if has_room and (lost := sorted(before.keys() - after.keys())):
-                raise Violation("wrong-eviction", f"{lost} were evicted, although {self._describe(before)}")
+            if has_room:
+                lost = sorted(before.keys() - after.keys())
+                if lost:
+                    raise Violation("wrong-eviction", f"{lost} were evicted, although {self._describe(before)}")
             if self._is_exceeded():
                 raise Violation("quota-exceeded", f"a write was admitted, so that {self._describe(after)}")
 
@@ -122,7 +124,11 @@ class QuotaTrial:
             rows = self._sim.manager.core.status()["namespaces"]
             return [(row["keys"], row["bytes"]) for row in rows if row["name"] == self._name]
 
-        if not self._wait(lambda: shown() == [(len(sizes := self.sizes()), sum(sizes.values()))], SETTLE_MS):
+        def recounted() -> list[tuple[int, int]]:
+            sizes = self.sizes()
+            return [(len(sizes), sum(sizes.values()))]
+
+        if not self._wait(lambda: shown() == recounted(), SETTLE_MS):
             raise Violation("wrong-count", f"the status shows {shown()}, although {self._describe(self.sizes())}")
 
     def lower_quota(self) -> None:

@@ -92,7 +92,8 @@ class Calls:
                 value = await tx.get(key, "")
                 steps.append(Read(key, value.split()))
                 if key in written:
-                    steps.append(Append(key, word := self._part.unique()))
+                    word = self._part.unique()
+                    steps.append(Append(key, word))
                     await tx.put(key, f"{value} {word}")
             expect(not fails, "the function has given up")
             return steps.copy()
@@ -106,7 +107,8 @@ class Calls:
         with self._recorded("an atomic pipeline") as steps:
             async with self._part.kv.pipeline(atomic=True) as pipeline:
                 for key in self._rng.sample(KEYS, 2):
-                    steps.append(Append(key, word := self._part.unique()))
+                    word = self._part.unique()
+                    steps.append(Append(key, word))
                     pipeline.append(key, f" {word}")
 
     async def read_all(self) -> None:

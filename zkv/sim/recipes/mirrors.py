@@ -43,7 +43,8 @@ class Mirrors:
         self._writes[name].append(write)
         result = await (part.kv.put(PREFIX + name, write.value) if write.value else part.kv.delete(PREFIX + name))
         if write.value or result:  # the delete of a missing key is no write
-            write.version, write.acknowledged_ms = result.version, part.now_ms
+            write.version = result.version
+            write.acknowledged_ms = part.now_ms
         else:
             self._writes[name].remove(write)
         return name, result.version

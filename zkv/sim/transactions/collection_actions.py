@@ -101,7 +101,8 @@ class CollectionActions:
         if chance < 0.04:
             return self._emptying(name)
         if chance < 0.08 and isinstance(name.key, tuple):
-            start, stop = rng.choice((0, 0, 1, 2)), len(self.names) - rng.choice((0, 0, 1))
+            start = rng.choice((0, 0, 1, 2))
+            stop = len(self.names) - rng.choice((0, 0, 1))
             options = {"start": start, "stop": stop, "reverse": rng.random() < 0.5, "limit": rng.choice((None, 1, 2))}
             return ModelCall(name.key, RANGE, "range", (name.key[:1],), options)
         if chance < 0.1:
@@ -144,7 +145,8 @@ class CollectionActions:
                 actions.fail(seen, error)
                 return error
             if result is not NO_RESULT and not self._counters["shards reset"]:
-                call.result, seen.cluster_times = result, sorted(set(times[first:]))
+                call.result = result
+                seen.cluster_times = sorted(set(times[first:]))
                 actions.end(seen, OK)
                 self._calls.record_result(call)
                 self._counters["items popped"] += call.method.startswith("pop") and result not in (*ERRORS, [])
@@ -159,7 +161,8 @@ class CollectionActions:
     def _calls_on(self, name: Name, count: int) -> Iterator[ModelCall]:
         """Draw each call when the one before it has ended. A job passes through many states, so a queue gets more."""
         for _ in range(count * (3 if name.kind == QUEUE else 1)):
-            yield (call := self._any_call(name, is_plain=True))
+            call = self._any_call(name, is_plain=True)
+            yield call
             if call.result is WrongType and call.kind == name.kind and not call.method.startswith("incr"):
                 yield self._on_key(name, "delete")
         if self._rng.random() < 0.5:
@@ -360,7 +363,8 @@ class CollectionActions:
         announce, withdraw = ("put", "delete") if is_announced else ("delete", "put")
 
         def function(tx: RecordingTransaction) -> Procedure[None]:
-            yield from self._call(tx, exists := self._on_key(layout, "exists"))
+            exists = self._on_key(layout, "exists")
+            yield from self._call(tx, exists)
             if exists.result == is_announced:
                 yield from self._call(tx, self._draw(name, BLIND[name.kind]))
                 changes = [self._on_key(layout, withdraw)] if rng.random() < 0.7 else []
@@ -378,7 +382,8 @@ class CollectionActions:
         def function(tx: RecordingTransaction) -> Procedure[None]:
             yield from self._call(tx, self._draw(name._replace(kind=STREAM), ["add"]))
             for number in range(rng.choice((1, 3))):
-                yield from self._call(tx, call := ModelCall(name.key, STREAM, "add_next", (number,)))
+                call = ModelCall(name.key, STREAM, "add_next", (number,))
+                yield from self._call(tx, call)
                 if call.result is UsageError:  # the clock has passed it already, so it must have no effect
                     tx.seen.calls.pop()
                 self._counters["explicit ids accepted"] += call.result is True

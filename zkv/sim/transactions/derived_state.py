@@ -204,7 +204,8 @@ def garbage_in(process: NodeProcess, shard: int) -> Iterator[str]:
     """
     table = process.core.state.storage.store.tables[shard]
     present: list[Any] = [key for key, entry in table.items() if not is_tombstone(entry)]
-    headers = [header for key in present if (header := header_of(unpack_entry(table[key])[1]))]
+    decoded = (header_of(unpack_entry(table[key])[1]) for key in present)
+    headers = [header for header in decoded if header]
     streams = {header.generation for header in headers if header.kind == STREAM}
     queues = {header.generation for header in headers if header.kind == QUEUE}
     members = {split_member(key) for key in present if is_member(key)}
@@ -212,11 +213,11 @@ def garbage_in(process: NodeProcess, shard: int) -> Iterator[str]:
         (owner, JOB_CAUSE + suffix[1:]) for owner, suffix in members if owner in queues and suffix[:1] == JOB_STATE
     }
     found = Counter(owner for owner, suffix in members if not (owner in streams and SUMMARY <= suffix < ENTRY))
-    wanted = {
-        header.generation: 1 + (header.kind == STREAM) + header.length * MEMBERS_PER_ITEM[header.kind]
-        for header in headers
-        if header.cursor != INLINE
-    }
+    wanted = {}
+    for header in headers:
+        if header.cursor != INLINE:
+            fixed_members = 2 if header.kind == STREAM else 1
+            wanted[header.generation] = fixed_members + header.length * MEMBERS_PER_ITEM[header.kind]
     if found != wanted:
         yield f"{process.pid} has {dict(found)} members by generation in shard {shard}, instead of {wanted}"
 

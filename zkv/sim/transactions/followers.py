@@ -135,9 +135,12 @@ class StreamFollowers:
             for shard, version, key, value in zip(part.shards, part.versions, part.keys, part.values, strict=True):
                 if isinstance(key, bytes) and value is None:
                     self._deletes[as_named(key)].add(version)
-                elif (header := header_of(value)) is not None:
+                    continue
+                header = header_of(value)
+                is_followed = type(value) is str and value in self._stream_of
+                if header is not None:
                     self._headers[member_prefix(shard, header.generation)].add(version)
-                elif isinstance(key, bytes) and type(value) is str and value in self._stream_of and is_member(key):
+                elif is_followed and isinstance(key, bytes) and is_member(key):
                     entry = _Entry(version, key[-STREAM_ID_BYTES:], value, key)
                     entries = self._stream_of[value].applied
                     if entry not in entries:
@@ -189,8 +192,10 @@ class StreamFollowers:
         """Let so many other streams come and go in a shard that its record forgets the followed ones."""
         self._crowds_left -= 1
         for stream in self._streams:
-            stream.may_be_forgotten |= self._actions.shard_of(stream.key) == shard
-        names = (name for at in count() if self._actions.shard_of(name := b"passing%d" % at) == shard)
+            if self._actions.shard_of(stream.key) == shard:
+                stream.may_be_forgotten = True
+        candidates = (b"passing%d" % at for at in count())
+        names = (name for name in candidates if self._actions.shard_of(name) == shard)
         for name in islice(names, LISTED + 1):
             yield call_plan(name, ("stream.add", [(b"", 0)], None, 0))
             yield call_plan(name, ("stream.clear",))
@@ -320,11 +325,8 @@ class StreamFollowers:
         """Check that all followers catch up, and that a further entry wakes them. No shard may have been lost."""
 
         def lagging() -> list[str]:
-            return [
-                f"{reader.client.pid} lacks {unread}"
-                for reader in self._readers
-                if (unread := self._unread(reader)) and not self._is_void
-            ]
+            lacks = [(reader, self._unread(reader)) for reader in self._readers]
+            return [f"{reader.client.pid} lacks {unread}" for reader, unread in lacks if unread and not self._is_void]
 
         added: list[_Stream] = []
 

@@ -96,7 +96,7 @@ class RecordingTransaction(InNamespace):
     def version(self, key: bytes) -> Procedure[int | None]:
         """Return the version of a key, and read its value."""
         entry = yield from self._run("entry", key)
-        self.seen.record_read(key, entry and entry.value)
+        self.seen.record_read(key, entry.value if entry else None)
         version: int | None = yield from self._run("version", key)
         if (version or 0) != (entry.version if entry else 0) and not self.footprint.is_stale:
             raise Violation("wrong-result", f"a transaction has read {entry}, and then the version {version}")
@@ -200,8 +200,10 @@ class Actions:
 
     def _bounds(self) -> Bounds:
         rng = self.rng
-        start, stop = rng.randrange(self.size), rng.randint(self.size, 2 * self.size)
-        low, high = rng.choice((start, start, start, None)), rng.choice((stop, stop, stop, None, stop - self.size))
+        start = rng.randrange(self.size)
+        stop = rng.randint(self.size, 2 * self.size)
+        low = rng.choice((start, start, start, None))
+        high = rng.choice((stop, stop, stop, None, stop - self.size))
         return rng.choice(PARTITIONS), low, high, rng.random() < 0.4, rng.choice((None, None, None, 0, 1, 1, 2, 3))
 
     # --- Recording ----------------------------------------------------------------------------------------------------
@@ -215,7 +217,8 @@ class Actions:
         """Record an outcome, unless a shard was reset: that voids transactions and their records (SAFETY 33)."""
         seen.returned_moment = self.timeline.moment
         if outcome != UNKNOWN and not self.sim.counters["shards reset"]:
-            seen.lists.outcome, seen.lists.end_ms = outcome, self.sim.clock.now_ms
+            seen.lists.outcome = outcome
+            seen.lists.end_ms = self.sim.clock.now_ms
             seen.last_moment = self.timeline.moment
 
     def fail(self, seen: Observation, error: ZkvError) -> None:
@@ -223,7 +226,8 @@ class Actions:
         is_unmet = isinstance(error, ConditionFailed) and any(call.is_required for call in seen.calls)
         is_overtaken = type(error) is UsageError and any(call.method == "add_next" for call in seen.calls)
         is_lost = seen.may_lose_claim and isinstance(error, LockLost)
-        if is_unmet or is_lost or (seen.calls and isinstance(error, WrongType | LockLost)):
+        is_failed_call = seen.calls and isinstance(error, WrongType | LockLost)
+        if is_unmet or is_lost or is_failed_call:
             seen.error = type(error)
         elif not (is_overtaken or isinstance(error, EXPECTED_ERRORS)):
             raise Violation("unexpected-error", f"{type(error).__name__}: {error}: {seen}") from error
@@ -263,7 +267,8 @@ class Actions:
         def body(footprint: Footprint, attempt: TransactionAttempt) -> Procedure[Any]:
             self.end(attempts[-1], NOT_DONE)  # so a function that commits twice fails the check (SAFETY 48)
             attempts.append(self.begin(client))
-            footprints[:], self.groups.runs[footprint] = [footprint], attempts[-1]
+            footprints[:] = [footprint]
+            self.groups.runs[footprint] = attempts[-1]
             counters["attempts after a conflict"] += coordinator.conflicts > 0
             counters["attempts that locked first"] += attempt.has_locks
             return (yield from function(RecordingTransaction(attempts[-1], coordinator, footprint, attempt)))
@@ -368,7 +373,8 @@ class Actions:
         rng = self.rng
         bounds = self._bounds()
         for _ in range(rng.choice((2, 3))):
-            for key in (page := (yield from tx.range(*bounds[:4], rng.choice((1, 2))))):
+            page = yield from tx.range(*bounds[:4], rng.choice((1, 2)))
+            for key in page:
                 tx.delete(key)
         for key in rng.sample(self.items, 1 if page else len(self.items) - 1):
             tx.put(key, self._new_value())
@@ -432,7 +438,8 @@ class Actions:
             if rng.random() < 0.3:
                 key = rng.choice(self.cells)
                 ops.append(Op(operations.PUT_IF_ABSENT, key, self._new_value(), 0, self._ttl_ms()))
-                tx.seen.reads[key], tx.seen.buffered[key] = None, ops[-1].value
+                tx.seen.reads[key] = None
+                tx.seen.buffered[key] = ops[-1].value
             for step_op in ops:
                 tx.footprint.add_op(step_op._replace(key=as_stored(step_op.key)))
             tx.footprint.needs_versions = True
@@ -497,10 +504,13 @@ class Actions:
             plan.value = 1
             plan.op = operations.INCR_WITH_TTL if plan.ttl_ms else operations.INCR
         elif key.startswith(LIST):
-            plan.op, plan.value = operations.APPEND, self._new_element(seen, key)
+            plan.op = operations.APPEND
+            plan.value = self._new_element(seen, key)
             seen.appended.append((key, plan.value))
         elif rng.random() < 0.6:
-            plan.op, plan.value, plan.ttl_ms = operations.PUT, self._new_value(), self._ttl_ms()
+            plan.op = operations.PUT
+            plan.value = self._new_value()
+            plan.ttl_ms = self._ttl_ms()
             seen.buffered[key] = plan.value
         yield from self._send(seen, plan)
 

@@ -37,7 +37,7 @@ class SeenRange(NamedTuple):
             if not rest.low <= key < rest.high or rest.limit == 0:
                 raise Violation("wrong-result", f"a range is out of order, or exceeds its bounds or limit: {self}")
             after = key + b"\0"
-            left = rest.limit and rest.limit - 1
+            left = rest.limit - 1 if rest.limit else rest.limit
             yield rest._replace(rows=[(key, value)], limit=1)
             rest = rest._replace(high=key, limit=left) if self.reverse else rest._replace(low=after, limit=left)
         yield rest

@@ -184,4 +184,6 @@ def _weight(step: Any) -> int:
     if isinstance(step, Park) and not isinstance(step.sleeper, Ticket):  # it waits for a commit group
         return 2 * STEP_FACTOR
     op = getattr(step, "op", None)
-    return STEP_FACTOR**2 if op == operations.COMMIT else STEP_FACTOR if op in operations.STEPS else 1
+    if op == operations.COMMIT:
+        return STEP_FACTOR**2
+    return STEP_FACTOR if op in operations.STEPS else 1

@@ -168,7 +168,10 @@ class ModelQueue(ModelCollection):
     def put(self, jobs: Iterable[Sequence[Any]]) -> None:
         for name, value, priority, delay_ms, tries, is_last in jobs:
             if name not in self.items:
-                state = "last" if is_last else "delayed" if delay_ms else "ready"
+                if is_last:
+                    state = "last"
+                else:
+                    state = "delayed" if delay_ms else "ready"
                 due_ms = self.context.now_ms + delay_ms if delay_ms or not is_last else 0
                 self.items[name] = ModelJob(value, priority, state, due_ms, tries, self.context.new_claim(name))
 
@@ -244,7 +247,8 @@ def evaluate(entries: dict[Key, ModelEntry], call: ModelCall, context: CallConte
         entry, result = (_on_key if call.kind == VALUE else _on_collection)(entries[call.key], call, context)
     except FAILURES as error:
         return type(error)
-    if call.is_required and (result in LACKING or (result is False and call.is_conditional)):
+    is_unmet = result is False and call.is_conditional
+    if call.is_required and (result in LACKING or is_unmet):
         return ConditionFailed
     entries[call.key] = entry
     return None if call.is_buffered else result
@@ -290,12 +294,15 @@ def _on_key(entry: ModelEntry, call: ModelCall, context: CallContext) -> tuple[M
         case "store", value, ttl_ms, condition:  # a put with options; `ttl_ms` is None to keep the expiry
             if condition and exists != (condition == "if_present"):  # "if_version" is given the version 0
                 return entry, False
-            expires_ms = entry.expires_ms if ttl_ms is None else ttl_ms and context.now_ms + ttl_ms
-            return ModelEntry(value, expires_ms), True
+            if ttl_ms is None:
+                return ModelEntry(value, entry.expires_ms), True
+            return ModelEntry(value, context.now_ms + ttl_ms if ttl_ms else 0), True
         case ("exists",):
             return entry, exists
         case ("ttl",):
-            return entry, (entry.expires_ms - context.now_ms if entry.expires_ms else -1) if exists else None
+            if not exists:
+                return entry, None
+            return entry, entry.expires_ms - context.now_ms if entry.expires_ms else -1
         case ("delete",):
             return ModelEntry(), None
         case "put", value, ttl_ms:
@@ -304,14 +311,16 @@ def _on_key(entry: ModelEntry, call: ModelCall, context: CallContext) -> tuple[M
             return ModelEntry(entry.value, context.now_ms + ttl_ms if ttl_ms and exists else 0), exists
         case "getset", value, ttl_ms:
             _, former = _on_key(entry, ModelCall(call.key, VALUE, "get"), context)
-            return ModelEntry(value, ttl_ms and context.now_ms + ttl_ms), former
+            return ModelEntry(value, context.now_ms + ttl_ms if ttl_ms else 0), former
         case "incr_present", _ if not exists:
             if call.is_required:
                 raise ConditionFailed("no number")
             return entry, None
         case "incr", by, ttl_ms if not exists:
-            return ModelEntry(by, ttl_ms and context.now_ms + ttl_ms), by
+            return ModelEntry(by, context.now_ms + ttl_ms if ttl_ms else 0), by
         case ("incr" | "incr_present" | "incr_integer") as method, by, *_:
-            total = ((integer_in if method == "incr_integer" else number_in)(entry.value) if exists else 0) + by
+            read_number = integer_in if method == "incr_integer" else number_in
+            before = read_number(entry.value) if exists else 0
+            total = before + by
             return ModelEntry(total, entry.expires_ms), total
     raise AssertionError(f"the model does not know the call {call}")

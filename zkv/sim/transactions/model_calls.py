@@ -76,7 +76,8 @@ def perform(call: ModelCall, tx: TransactionOperations | None) -> Procedure[Any]
     kind = _CLASSES[call.kind]
     (of_handle, options) = _split_options(call)
     may_buffer = tx is not None and (call.kind == STREAM or not tx._evaluates_writes)
-    call.is_buffered = may_buffer and call.method in BLIND[call.kind] and call.kind != SET and not options
+    is_blind = may_buffer and call.method in BLIND[call.kind]
+    call.is_buffered = is_blind and call.kind != SET and not options
     plan = getattr(kind, call.method).plan(kind(tx or CLIENT, call.key, **of_handle), *call.arguments, **options)
     return modelled((yield plan) if isinstance(plan, One) else (yield from plan))
 
@@ -123,7 +124,9 @@ def _on_queue(call: ModelCall, tx: TransactionOperations | None) -> Procedure[An
     result = yield from (tx or CLIENT)._call_collection(checked_key(call.key), verb, is_blind=is_blind)
     if is_blind and call.method == "done":
         return [True] * len(arguments[0])  # otherwise the transaction must fail
-    return None if call.method == "clear" else result[0] if call.method in ("page", "jobs") else result
+    if call.method == "clear":
+        return None
+    return result[0] if call.method in ("page", "jobs") else result
 
 
 def _on_key(call: ModelCall, tx: TransactionOperations) -> Procedure[Any]:
@@ -153,7 +156,9 @@ def _key_method(call: ModelCall) -> tuple[str, Sequence[Any], dict[str, Any]]:
             expiry = {"keep_ttl": True} if ttl_ms is None else {"ttl_s": ttl_ms / 1000 or None}
             if condition == "if_version" and ttl_ms is not None:
                 return "cas", [value], expiry | {"version": 0}
-            return "put", [value], expiry | ({condition: 0 if condition == "if_version" else True} if condition else {})
+            if not condition:
+                return "put", [value], expiry
+            return "put", [value], expiry | {condition: 0 if condition == "if_version" else True}
         case "incr", by, ttl_ms:
             return "incr", [by], {"ttl_s": ttl_ms / 1000 or None}
         case "incr_present", by:

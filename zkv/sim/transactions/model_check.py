@@ -153,7 +153,8 @@ class ModelCheck:
                     "wrong-result",
                     f"{call} should give {expected!r} on {before} at moment {effect.moment}, time {now_ms}: {seen}",
                 )
-            self.results += call.result is not NO_RESULT
+            if call.result is not NO_RESULT:
+                self.results += 1
         repeated = {claim for claim in claims if self._claims.setdefault(claim, effect) is not effect}
         if repeated:
             raise Violation("wrong-lock", f"the claims {repeated} were given out before: {seen}")
@@ -217,7 +218,8 @@ class ModelCheck:
             if expected != call.result and not is_unsent:
                 return f"{call} should give {expected!r} on {before} at {now_ms}"
         is_plain = bool(seen.cluster_times)
-        if entries != state and not seen.is_discarded and (self._is_complete or is_plain):
+        is_comparable = self._is_complete or is_plain
+        if entries != state and not seen.is_discarded and is_comparable:
             return f"it would have written {[entry for key, entry in entries.items() if entry != state[key]]}"
         return ""
 

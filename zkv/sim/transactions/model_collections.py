@@ -228,7 +228,8 @@ class ModelSet(ModelCollection):
         self.items.remove(member)
 
     def pop(self) -> Name:
-        self.remove(member := max(self.items, key=order, default=None))
+        member = max(self.items, key=order, default=None)
+        self.remove(member)
         return member
 
     def pop_many(self, count: int) -> list[Name]:
@@ -253,7 +254,11 @@ class ModelSortedSet(ModelCollection):
         before = self.items.get(member)
         if before is None:
             return not if_present
-        return not (if_absent or (if_greater and score <= before) or (if_less and score >= before))
+        if if_absent:
+            return False
+        if if_greater and score <= before:
+            return False
+        return not (if_less and score >= before)
 
     def add(self, member: Name, score: float, **conditions: bool) -> bool:
         is_allowed = self._allows(member, score, **conditions)
@@ -331,7 +336,11 @@ class ModelSortedSet(ModelCollection):
 
 def order(name: Name) -> tuple[int, Name]:
     """Return the sort key of a field or a member. Bytes come first, then strs, and then numbers."""
-    return (0 if type(name) is bytes else 1 if type(name) is str else 2), name
+    if type(name) is bytes:
+        return 0, name
+    if type(name) is str:
+        return 1, name
+    return 2, name
 
 
 def _by_name(items: dict[Name, Any]) -> list[tuple[Name, Any]]:

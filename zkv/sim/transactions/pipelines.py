@@ -95,7 +95,8 @@ def run_plain_pipeline(actions: Actions, client: ClientProcess, calls: Sequence[
     answered: list[_Answered] = []
 
     def send(step: Many[Any]) -> Procedure[tuple[Replies, ShardMap]]:
-        requests.append(request := actions.begin(client))
+        request = actions.begin(client)
+        requests.append(request)
         first = len(times)
         for key in map(keys.__getitem__, step.keys):
             if not remaining[key]:

@@ -246,13 +246,11 @@ class Timeline:
             raise Violation(
                 "failed-write-applied", f"an attempt that was not done took effect as {writes}: {observation}"
             )
-        if any(write.moment != moment for write in writes) or (
-            is_complete
-            and (
-                len(writes) < len(observation.tokens)
-                or any(self._value_at(key, moment) != value for key, value in lasting.items())
-            )
-        ):
+        is_partial = any(write.moment != moment for write in writes)
+        if is_complete and not is_partial:
+            lacks_writes = len(writes) < len(observation.tokens)
+            is_partial = lacks_writes or any(self._value_at(key, moment) != value for key, value in lasting.items())
+        if is_partial:
             raise Violation("partial-transaction", f"only {writes} of a transaction took effect: {observation}")
         if observation.lists.outcome == OK and moment > observation.last_moment:
             raise Violation(
@@ -263,10 +261,12 @@ class Timeline:
                 raise Violation(
                     "wrong-result", f"a client got version {version} for {self._by_token[token]}: {observation}"
                 )
-        if not is_replayed and (difference := self._difference(observation, moment - 1, {})):
-            raise Violation(
-                "dependency-cycle", f"a transaction committed at moment {moment}, when {difference}: {observation}"
-            )
+        if not is_replayed:
+            difference = self._difference(observation, moment - 1, {})
+            if difference:
+                raise Violation(
+                    "dependency-cycle", f"a transaction committed at moment {moment}, when {difference}: {observation}"
+                )
 
     def _check_reader(self, observation: Observation) -> None:
         moments = range(int(observation.last_moment), observation.first_moment - 1, -1)
@@ -284,7 +284,8 @@ class Timeline:
             writes = self._by_key[key]
             check.check_deleted(flush, key, writes)
             if None not in self._values_during(key, observation):
-                first, last = observation.first_moment, observation.last_moment
+                first = observation.first_moment
+                last = observation.last_moment
                 check.check_kept(flush, key, [write for write in writes if first < write.moment <= last])
 
     def _check_scan(self, observation: Observation, scan: SeenScan) -> None:
@@ -311,7 +312,8 @@ class Timeline:
         )
         during = writes[max(first - 1, 0) : end]
         may_be_missing = not first or any(write.expires_ms for write in during)
-        return [write.value for write in during] + [None] * may_be_missing
+        values = [write.value for write in during]
+        return [*values, None] if may_be_missing else values
 
     def _difference(self, observation: Observation, moment: int, pending: Mapping[bytes, Any]) -> str:
         """Describe a read of an attempt that differs from the state at `moment` with `pending`, or return ""."""

@@ -131,8 +131,10 @@ class Case:
 
         if not shards:
             yield from add(owner)
-        elif error := (yield from self.actions.transact(owner.process, function, 3.9)):
-            raise error
+        else:
+            error = yield from self.actions.transact(owner.process, function, 3.9)
+            if error:
+                raise error
         return 0.0
 
 
@@ -277,7 +279,7 @@ class _Write(Case):
 
     def prepare(self, owner: Any) -> Procedure[None]:
         self.is_caused = self.variant[1] == "expire"
-        self._version = yield _write(operations.PUT, self.key, 0, 500 * self.is_caused)
+        self._version = yield _write(operations.PUT, self.key, 0, 500 if self.is_caused else 0)
         self._expires_ms = self.actions.sim.clock.now_ms + 500
         watch = WatchOperations(owner, self.key, None)
         watch._random_bits = 1  # a run must not depend on the system's randomness
@@ -458,7 +460,8 @@ class Waiters:
         """Run until all waiters of a case have returned. If shards have moved, they get the time of a lost poll too."""
         sim = self._sim
         while case.returned < case.waiters:
-            if sim.clock.now_ms >= limit_ms + LOST_POLL_MS * (sim.changes != changes):
+            grace_ms = LOST_POLL_MS if sim.changes != changes else 0
+            if sim.clock.now_ms >= limit_ms + grace_ms:
                 late_ms = sim.clock.now_ms - case.due_ms
                 raise Violation(
                     "no-convergence", f"only {case.returned} of {case} are woken {late_ms:.0f} ms after the cause"

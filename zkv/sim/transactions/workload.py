@@ -85,7 +85,8 @@ class TransactionWorkload(ClientWorkload):
         self.crowds.schedule(self._new_client, self._in_fault_phase)
         self.waiters.start()
         for _ in range(self._following_clients):
-            self.streams.follow(client := self._new_client())
+            client = self._new_client()
+            self.streams.follow(client)
             self.sim.clock.after(self.rng.uniform(0.0, 1000.0), partial(self._pause, client))
 
     def _start_client(self) -> None:
@@ -111,7 +112,8 @@ class TransactionWorkload(ClientWorkload):
         running = [process for process in running if not self.streams.follows(process)]
         if running:
             for read in self.actions.reads:
-                self._run(reader := self.rng.choice(running), read(reader))
+                reader = self.rng.choice(running)
+                self._run(reader, read(reader))
 
     # --- Checks -------------------------------------------------------------------------------------------------------
 
@@ -191,7 +193,8 @@ class TransactionWorkload(ClientWorkload):
             if not any(group.issuperset(pair) for group in groups):
                 first, second = (sim.by_boot[boot].pid for boot in pair)
                 sim.counters["transactions across a partition"] += 1
-                for link in (links := [(first, second), (second, first)]):
+                links = [(first, second), (second, first)]
+                for link in links:
                     sim.network.partition(link, hold=False)
                 return links
         return []

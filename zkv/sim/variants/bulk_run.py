@@ -266,7 +266,8 @@ def _full_node(run: BulkRun, policy: str) -> None:
     stats = run.primary.core.state.stats
     written = 0
     while not stats.evicted and written < 10 * KEYS:
-        run.put(range(written, written := written + BATCH_KEYS), ttl_ms=3_600_000)
+        run.put(range(written, written + BATCH_KEYS), ttl_ms=3_600_000)
+        written += BATCH_KEYS
     with lines_counted(REMOVAL_UNITS):
         run.put(range(written, written + 2 * BATCH_KEYS), ttl_ms=3_600_000, batch_keys=100)
     if not stats.evicted:
@@ -279,12 +280,14 @@ def _collection_fills_node(run: BulkRun, verb: str) -> None:
     state = run.primary.core.state
     items = 0
     while state.storage.used_bytes < 0.85 * state.storage.limit_bytes:
-        run.fill(verb, range(items, items := items + BATCH_ITEMS))
+        run.fill(verb, range(items, items + BATCH_ITEMS))
+        items += BATCH_ITEMS
     with lines_counted(REMOVAL_UNITS):
         while not (state.stats.refused or state.stats.evicted):
             if items > 2 * SCANNED_KEYS:
                 raise Violation("invariant", f"a node with a memory limit accepted {items} items")
-            run.fill(verb, range(items, items := items + BATCH_ITEMS), may_be_refused=True)
+            run.fill(verb, range(items, items + BATCH_ITEMS), may_be_refused=True)
+            items += BATCH_ITEMS
 
 
 def _equal_watches(run: BulkRun) -> None:

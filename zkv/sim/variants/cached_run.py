@@ -81,8 +81,10 @@ class CachedPart(Part):
             client.core.cache.max_bytes = rng.choice(CACHE_BYTES)
             self.sim.processes[client.pid] = client
             self.run.clients.append(client)
-            if number and (users := self.run.parts_of(UserPart)):
-                self._rights[client] = Right(users[0].log_in(client), UNNAMED, writes=False)
+            if number:
+                users = self.run.parts_of(UserPart)
+                if users:
+                    self._rights[client] = Right(users[0].log_in(client), UNNAMED, writes=False)
             for _ in range(number + 1):  # only a client with one caller uses the fast path
                 self.sim.clock.after(start_ms, partial(self._call_later, client))
 
@@ -145,7 +147,9 @@ class CachedPart(Part):
             # the shard. `CacheChecker` checks that no client serves the entry by then.
             return
         read = sim.history.begin(client.pid, "get", key, result.value, sim.clock.now_ms)
-        read.end_ms, read.outcome, read.version = sim.clock.now_ms, OK, result.version
+        read.end_ms = sim.clock.now_ms
+        read.outcome = OK
+        read.version = result.version
 
     def _write(self, client: ClientProcess, keys: list[str]) -> None:
         sim = self.sim

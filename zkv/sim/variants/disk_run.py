@@ -170,7 +170,9 @@ class DiskPart(Part):
         self.backups = Backups(self.sim, self.rng, lambda: self.run.in_fault_phase)
         self.sim.on_new_timeline = self.backups.on_new_timeline if self.restore_share else None
         self._is_outage_due = self._draw_restore() and self.rng.random() < LONG_OUTAGE_SHARE
-        self.run.fault_phase_ms = FAULT_PHASE_MS + self._is_outage_due * LONG_OUTAGE_MS
+        self.run.fault_phase_ms = FAULT_PHASE_MS
+        if self._is_outage_due:
+            self.run.fault_phase_ms += LONG_OUTAGE_MS
         self.sim.supervised = False  # the supervisor crashes with the nodes
         self.run.workload.counter_keys = []
         self.run.workload.log_keys = [f"{LOG}{number}" for number in range(2)]
@@ -222,13 +224,9 @@ class DiskPart(Part):
         sim = self.sim
         roster = self.sim.manager.core.roster
         running = [name for name, process in sorted(sim.nodes.items()) if roster.is_responsive(process.boot)]
-        if (
-            self.run.in_fault_phase
-            and not sim.is_in_outage
-            and running
-            and sim.manager.alive
-            and sim.drives is not None
-        ):
+        if not self.run.in_fault_phase or sim.is_in_outage:
+            return
+        if running and sim.manager.alive and sim.drives is not None:
             name = self.rng.choice(running)
             sim.drives[CLONE] = sim.drives[name].backup()
             sim.start_node(CLONE)
@@ -268,8 +266,10 @@ class DiskPart(Part):
             sim.crash_node(name)
         if at_once:
             self._cut_power(dead)
-            if dead and self._draw_restore() and self.backups.restore_node(name := rng.choice(dead)):
-                sim.restored_pids.update(node.pid for node in sim.by_boot.values() if node.name == name)
+            if dead and self._draw_restore():
+                name = rng.choice(dead)
+                if self.backups.restore_node(name):
+                    sim.restored_pids.update(node.pid for node in sim.by_boot.values() if node.name == name)
         sim.counters["long outages"] += sim.is_in_outage
         sim.clock.after(outage_ms, partial(self._end_full_stop, sorted(sim.nodes) if sim.is_in_outage else dead))
 
@@ -341,7 +341,8 @@ class DiskPart(Part):
 
     def _troubles(self) -> dict[str, str]:
         nodes = (node for node in self.sim.nodes.values() if node.alive)
-        return {node.pid: trouble for node in nodes if (trouble := node.core.state.wal.disk.trouble)}
+        troubles = {node.pid: node.core.state.wal.disk.trouble for node in nodes}
+        return {pid: trouble for pid, trouble in troubles.items() if trouble}
 
     def _have_rejoined(self) -> bool:
         """Return whether every shard has a live replica, and every live node has the newest map."""

@@ -206,7 +206,8 @@ class SimulatedDump(SimulatedCommand):
                     snapshot = DumpedShard(content.shard, content.position, self._cut_ms, ended_ms, cluster_ms)
                     snapshot.rows = rows.get(name, {})
                     done.append(snapshot)
-                whole |= isinstance(content, Foot)
+                if isinstance(content, Foot):
+                    whole = True
         except BadDump as error:
             if error.offset != len(self.data):  # a simulated dump can only be interrupted between two blocks
                 raise Violation("wrong-dump", f"an interrupted dump is corrupt, not just truncated: {error}") from error

@@ -157,7 +157,8 @@ class DumpPart(Part):
         return dump
 
     def _on_dumped(self, dump: SimulatedDump) -> None:
-        self._last_dump, self._has_void_attempts = dump.data, bool(dump.restarts)
+        self._last_dump = dump.data
+        self._has_void_attempts = bool(dump.restarts)
         for part in self.run.parts_of(TransactionPart):
             self._check_total(dump, part.workload)
 
@@ -215,7 +216,12 @@ class DumpPart(Part):
                 clock.after(rng.uniform(100.0, 1000.0), lambda: self._start_again(name))
 
         if choice < 0.7:
-            clock.after(when_ms, kill if choice < 0.25 else pause if choice < 0.45 else crash_node)
+            if choice < 0.25:
+                clock.after(when_ms, kill)
+            elif choice < 0.45:
+                clock.after(when_ms, pause)
+            else:
+                clock.after(when_ms, crash_node)
 
     def _start_again(self, name: str) -> None:
         if name in self.sim.nodes and not self.sim.nodes[name].alive:  # a clone has been removed by now
@@ -248,7 +254,8 @@ class DumpPart(Part):
         self.run.wait(lambda: not (client.calls or client.core.calls), COMMAND_MS)
         for read in reads:
             value, expires_ms = held[read.key]
-            if read.outcome != OK or (read.value != value and not (expires_ms and read.value is None)):
+            may_have_expired = expires_ms and read.value is None
+            if read.outcome != OK or (read.value != value and not may_have_expired):
                 raise Violation(
                     "wrong-load", f"{read.key} should be {value!r} after a load, but is {read.value!r} ({read.outcome})"
                 )

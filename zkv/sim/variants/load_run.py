@@ -109,7 +109,8 @@ def _check_ttls(node: NodeProcess, applied: list[WritesPart]) -> None:
     for shard, key in (row for part in applied for row in zip(part.shards, part.keys, strict=True)):
         if isinstance(key, bytes) and key in KEYS and node.core.map.version:
             edition = edition_at(node, key) if node.boot in node.core.map.shards[shard].replicas else None
-            if edition and bool(found := _expiry_at(node, key)) != _has_ttl(edition):
+            found = _expiry_at(node, key) if edition else 0
+            if edition and bool(found) != _has_ttl(edition):
                 raise Violation("wrong-load", f"edition {edition} of {key!r} has the expiry {found} at {node.pid}")
             node.sim.counters["loaded keys found with their TTL"] += bool(edition and found)
 
@@ -254,7 +255,8 @@ class LoadWorkload(ClientWorkload):
         confirm_policy(sim, wait, NAMESPACE, NO_POLICY)
         has_room = self._load_all(wait, 2 * CALL_ITEMS) == len(KEYS)
         large_bytes = sim.stored_bytes(NAMESPACE)
-        has_room &= self._load_all(wait, 1, plain=self.rng.sample(list(KEYS), 2)) == len(KEYS)
+        if self._load_all(wait, 1, plain=self.rng.sample(list(KEYS), 2)) != len(KEYS):
+            has_room = False
         if not has_room:
             return
         quota_bytes = (sim.stored_bytes(NAMESPACE) + large_bytes) // 2
@@ -289,7 +291,8 @@ class LoadWorkload(ClientWorkload):
         self._run(self._new_client(), load())
         if not wait(lambda: not self._running, SETTLE_MS):
             raise Violation("stuck-call", "a load does not end after healing")
-        changed = {key: found for key in KEYS if (found := self._stored(key)) != before[key]}
+        after = {key: self._stored(key) for key in KEYS}
+        changed = {key: found for key, found in after.items() if found != before[key]}
         if tally.counts != WriteCounts(len(changed)) or any(changed[key][0] != editions[key] for key in changed):
             raise Violation("wrong-load", f"a load of {editions} reports {tally.counts}, but has written {changed}")
         for key, (_, expires_ms) in changed.items():

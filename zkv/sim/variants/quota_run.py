@@ -84,7 +84,9 @@ class QuotaPart(Part):
         rng = self.rng
         self.run.workload.pause_ms *= 4  # this part tests quotas, so fewer other calls suffice
         if self.sim.settings.memory_limit_bytes:
-            self.run.workload.counter_keys, self.run.workload.log_keys = [], []  # an eviction would restart them
+            # An eviction would restart counters and logs.
+            self.run.workload.counter_keys = []
+            self.run.workload.log_keys = []
         self.names = rng.sample(NAMES, rng.choice((1, 2, len(NAMES))))
         """The namespaces whose policies the operator changes."""
         if self._has_large_shards:

@@ -96,8 +96,10 @@ class StandbyProcess(ManagerProcess):
         self.wake_at(self.now_ms() if self.inbox or self.store_reply else self.leadership.next_wake_ms)
 
     def _step_leadership(self) -> None:
-        (probes, self.probes) = (self.probes, [])
-        (reply, self.store_reply) = (self.store_reply, None)
+        probes = self.probes
+        self.probes = []
+        reply = self.store_reply
+        self.store_reply = None
         wall_ms = self.wall_ms + int(self.sim.clock.now_ms - self.born_ms)
         led = self.leadership.election.leads
         effects, request = self.leadership.step(self.drain(), self.now_ms(), probes, wall_ms, reply=reply)
@@ -226,10 +228,10 @@ class StandbyCluster(SimCluster):
             raise Violation(
                 "invalid-map", f"a change from {sender.pid} does not follow from the previous one: {error}"
             ) from error
-        if decided and (
-            (stored := StatePages(self.pages).stored) is None or replace(stored, events=()) != self.manager_state
-        ):
-            raise Violation("invalid-map", "the stored pages differ from the state that the leader decided on")
+        if decided:
+            stored = StatePages(self.pages).stored
+            if stored is None or replace(stored, events=()) != self.manager_state:
+                raise Violation("invalid-map", "the stored pages differ from the state that the leader decided on")
         return StoreReply(self.version)
 
     # --- Leader discovery, as in `zkv.runtime.transport.links` --------------------------------------------------------

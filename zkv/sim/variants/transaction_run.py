@@ -85,7 +85,9 @@ class ClientPart(Part, Generic[W]):
         """Leave most of the processor time to transactions, and let enough of them succeed."""
         self.run.workload.extra_pause_ms = PLAIN_PAUSE_MS
         if self.sim.settings.memory_limit_bytes and self.sim.settings.overflow != "disk":
-            self.run.workload.counter_keys, self.run.workload.log_keys = [], []  # an eviction would restart them
+            # An eviction would restart counters and logs.
+            self.run.workload.counter_keys = []
+            self.run.workload.log_keys = []
         self.run.fault_phase_ms *= FAULT_PHASE_SHARE
         self.run.faults.mean_ms *= self.run.rng.choice((1, 2, 4))  # a transaction needs several shards at once
         change_rate, *others = self.sim.reconfig_rates

@@ -68,9 +68,11 @@ class CheckedUserCluster(UserCluster):
         super().step_process(process)
         users = process.core.users
         self.counters["tables of users recovered from nodes"] += not was_decided and users.table.digest != digest
-        is_newly_decided = users.is_decided and process.core.map.version and (users is not before or not was_decided)
+        is_decided = users.is_decided and process.core.map.version
+        is_newly_decided = is_decided and (users is not before or not was_decided)
         if is_newly_decided and process is self.manager and process.alive:
-            self.access.is_active &= not self.may_have_lost_change("users", process)
+            if self.may_have_lost_change("users", process):
+                self.access.is_active = False
             self.access.check_table(process.pid, users.table)
 
 
