@@ -253,7 +253,8 @@ class _Blocking(_Load):
         kind = GET if next(choices.reads) else PUT
         try:
             if kind is GET:
-                tally.missed += kv.get(next(choices.keys)) is None
+                if kv.get(next(choices.keys)) is None:
+                    tally.missed += 1
             else:
                 kv.put(next(choices.keys), next(choices.values))
         except ZkvError as error:

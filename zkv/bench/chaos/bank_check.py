@@ -42,8 +42,10 @@ def check_bank(site: ClusterRecords, show: Callable[[int, int], object]) -> tupl
             if started.kind != PLAIN:
                 committed[started.kind] += ended.outcome == OK
                 conflicts += max(0, ended.runs - 1)
-                unknown += ended.outcome == UNKNOWN
-                interrupted += ended.end_ms == math.inf
+                if ended.outcome == UNKNOWN:
+                    unknown += 1
+                if ended.end_ms == math.inf:
+                    interrupted += 1
                 errors.update([ended.error] if ended.error else [])
         try:
             serializability.check(history)

@@ -114,8 +114,10 @@ class CachingWorker(Worker):
         for outcome in returned[0] if call.method == "mget" else ():
             if isinstance(outcome, ZkvError):
                 self.record_error(call.method, outcome)
-        if call.method != "mput" and (wrong := _describe_mismatch(call, returned[0], hits)):
-            self.recorder.violation("wrong-result", wrong)
+        if call.method != "mput":
+            wrong = _describe_mismatch(call, returned[0], hits)
+            if wrong:
+                self.recorder.violation("wrong-result", wrong)
 
 
 class BlockingCachingWorker(CachingWorker):

@@ -162,7 +162,8 @@ _notes: GlobalRecords
 def _init_worker(site: ClusterRecords) -> None:
     global _site, _notes
     os.setpgrp()  # only the parent receives Ctrl-C
-    _site, _notes = site, read_global_records(site)
+    _site = site
+    _notes = read_global_records(site)
 
 
 def _check_group(group: str) -> GroupResult:
@@ -245,7 +246,8 @@ class GroupChecker:
             operation.existed = row.existed
             operation.stale = row.stale
             operation.saw = row.saw[0] if row.saw else NOT_REPORTED
-            operation.result, operation.ttl_ms = row.result, row.ttl_ms
+            operation.result = row.result
+            operation.ttl_ms = row.ttl_ms
             operations.append(operation)
             if row.ttl_ms and outcome != NOT_DONE and row.existed:
                 may_expire_ms = row.start_ms + row.ttl_ms / MAX_CLOCK_RATE - CLOCK_SKEW_MS
@@ -299,14 +301,17 @@ class GroupChecker:
         """Check the precision of expiries and of the TTLs that were read, for reads whose write is known."""
         for key, rows in self.rows.items():
             for row in rows:
-                if row.kind != "get" or row.outcome != OK or row.stale or row.version is None or row.end_ms is None:
+                if row.kind != "get" or row.outcome != OK or row.stale:
+                    continue
+                if row.version is None or row.end_ms is None:
                     continue
                 writer = self.writers.get((key, row.version))
                 if writer is None or writer.end_ms is None:
                     continue
                 earliest_ms = writer.start_ms + writer.ttl_ms
                 latest_ms = writer.end_ms + writer.ttl_ms
-                if row.left_ms is not None and row.left_ms < 0 and writer.ttl_ms and writer.kind != "incr":
+                must_expire = writer.ttl_ms and writer.kind != "incr"
+                if row.left_ms is not None and row.left_ms < 0 and must_expire:
                     self._report(
                         "wrong-ttl", f"{key} has no expiry although it was written with a TTL by {writer}: {row}"
                     )

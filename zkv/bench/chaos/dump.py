@@ -193,7 +193,7 @@ class Dumper(Worker):
             held = dumped[namespace]
             balances = [held[key][1] if key in held else None for key in ACCOUNTS]
             if namespace == caller.NAMESPACE:  # SET stores a number as text
-                balances = [balance and int(balance) for balance in balances]
+                balances = [int(balance) if balance else balance for balance in balances]
             wrong = describe_wrong_balances(balances)
             if wrong:
                 self.recorder.violation("wrong-total", f"in the namespace {namespace} of a dump, {wrong}")

@@ -50,14 +50,21 @@ def write_history(site: ClusterRecords, write: Callable[[bytes], object], show: 
 
 def _lines(rows: list[OperationRow]) -> Iterator[dict[str, Any]]:
     for row in sorted(rows, key=lambda row: row.start_ms):
+        if row.there:
+            kind = "exists"
+        elif row.stale:
+            kind = "get stale"
+        else:
+            kind = row.kind
+        is_unmet = row.kind != "get" and row.outcome == OK and not row.existed
         yield {
             "client": row.client,
-            "kind": "exists" if row.there else "get stale" if row.stale else row.kind,
+            "kind": kind,
             "key": row.key,
             "value": True if row.there else row.value,
             "begin_ms": row.start_ms,
             "end_ms": row.end_ms,
-            "outcome": row.outcome if row.existed or row.kind == "get" or row.outcome != OK else UNMET,
+            "outcome": UNMET if is_unmet else row.outcome,
             "version": row.version,
             "result": row.result,
             "ttl_ms": row.ttl_ms or None,

@@ -80,7 +80,11 @@ class CallChooser:
 
     def _read_options(self) -> dict[str, Any]:
         choice = self.rng.random()
-        return {"read": "any"} if choice < 0.2 else {"read": "stale"} if choice < 0.3 else {}
+        if choice < 0.2:
+            return {"read": "any"}
+        if choice < 0.3:
+            return {"read": "stale"}
+        return {}
 
     def _single(self, *, piped: bool) -> CallSpec:
         rng = self.rng

@@ -105,7 +105,10 @@ class Worker:
 
     def pick(self, kind: str, rng: random.Random) -> Any:
         """Return a random key of this kind, from the current generation or the previous one."""
-        generation = max(0, self.generation() - (rng.random() < 0.2))
+        generation = self.generation()
+        if rng.random() < 0.2:
+            generation -= 1
+        generation = max(0, generation)
         key = f"{kind}-{generation:04d}-{rng.randrange(self.job.kinds[kind])}"
         return key.encode() if kind == "raw" else key
 

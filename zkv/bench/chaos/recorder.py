@@ -353,7 +353,8 @@ class Recorder:
             if value is None and row.existed:
                 self.violation("wrong-result", f"the reply to a write lacks its result: {row}")
             return row._replace(result=value)
-        if op == operations.PUT_IF_VERSION and not row.existed and row.version == operand and operand:
+        has_expected_version = operand and row.version == operand
+        if op == operations.PUT_IF_VERSION and not row.existed and has_expected_version:
             self.violation("wrong-result", f"a conditional write failed although its condition held: {row}")
         saw = replaced_value(op, operand, value)
         if saw is NOT_REPORTED:

@@ -108,9 +108,12 @@ def judge(puts: Iterable[Put], gets: Iterable[Get], *, margin_ms: float = MARGIN
             possible = history.possible(get)
             right = possible.allows(get.found)
             verdict.gets += 1
-            verdict.found += get.found is not None
-            verdict.determined += possible.determined or not right
-            verdict.correct += possible.determined and right
+            if get.found is not None:
+                verdict.found += 1
+            if possible.determined or not right:
+                verdict.determined += 1
+            if possible.determined and right:
+                verdict.correct += 1
             if not right and len(verdict.stories) < STORIES:
                 verdict.stories.append(_story(get, possible))
     return verdict
@@ -153,14 +156,17 @@ class KeyHistory:
         for put in self._current:
             if put.sent_ms > get.done_ms:
                 continue
-            nothing |= put.sent_ms + put.ttl_ms - self._margin_ms <= get.done_ms
+            if put.sent_ms + put.ttl_ms - self._margin_ms <= get.done_ms:
+                nothing = True
             if get.sent_ms <= put.done_ms + put.ttl_ms + self._margin_ms:
                 values.add(put.value)
         return Possible(frozenset(values), nothing)
 
 
 def _story(get: Get, possible: Possible) -> str:
-    answers = sorted(possible.values) + ["nothing"] * possible.nothing
+    answers = sorted(possible.values)
+    if possible.nothing:
+        answers.append("nothing")
     return (
         f"{get.key}: a get from {get.sent_ms:.1f} to {get.done_ms:.1f} ms showed "
         f"{'nothing' if get.found is None else get.found}, possible: {', '.join(answers)}"

@@ -190,7 +190,9 @@ class ChaosTest:
             self.run_violations += gateways.check_final_state()
             self.run_violations += groups.check_final_state()
             self.group_figures = groups.figures()
-            self.teller_faults, self.clerk_faults, self.gateway_faults = bank.counts, warehouse.counts, gateways.counts
+            self.teller_faults = bank.counts
+            self.clerk_faults = warehouse.counts
+            self.gateway_faults = gateways.counts
             for name, cluster in (("main", main), ("cache", cache)):
                 for report in processes.stop([watching[name]], self._read_everything(name, cluster)):
                     self._merge_report(report)

@@ -56,7 +56,14 @@ class ScanWorker(Worker):
             return
         choice = rng.random()
         began_ms = self.recorder.now_ms()
-        what = "scan" if choice < 0.45 else "keys" if choice < 0.7 else "count" if choice < 0.96 else "flush"
+        if choice < 0.45:
+            what = "scan"
+        elif choice < 0.7:
+            what = "keys"
+        elif choice < 0.96:
+            what = "count"
+        else:
+            what = "flush"
         prefix = self._prefix(rng, whole=what != "scan" or rng.random() < 0.5)
         try:
             if what == "scan":
@@ -79,7 +86,10 @@ class ScanWorker(Worker):
         """Return a random prefix: that of a group if `whole`, and otherwise that of a kind or of all keys."""
         kind = rng.choice(KEY_KINDS)
         if whole:
-            prefix = f"{kind}-{max(0, self.generation() - (rng.random() < 0.3)):04d}-"
+            generation = self.generation()
+            if rng.random() < 0.3:
+                generation -= 1
+            prefix = f"{kind}-{max(0, generation):04d}-"
         else:
             prefix = rng.choice(("", f"{kind}-"))
         return prefix.encode() if kind == "raw" else prefix

@@ -70,18 +70,22 @@ class Crew:
     def step(self) -> None:
         """Resume the members whose pause is over, and pause or replace one if that is due."""
         self.resume_members(time.monotonic())
-        if time.monotonic() >= self._next_s and (running := self._running()):
-            victim = self.rng.choice(running)
-            # On a busy machine, members would otherwise be killed faster than their replacements can start.
-            if self.rng.random() < 0.5 and all(map(self.pool.is_ready, self._commits)):
-                self._kill(victim)
-                self._start_member()
-            else:
-                self._await_commit(victim)
-                self.pool.send_signal(victim, signal.SIGSTOP)
-                self._record_fault("paused", victim)
-                self._resume_s[victim] = time.monotonic() + self.rng.choice(PAUSES_S)
-            self._next_s = time.monotonic() + self.rng.choice(self.intervals_s)
+        if time.monotonic() < self._next_s:
+            return
+        running = self._running()
+        if not running:
+            return
+        victim = self.rng.choice(running)
+        # On a busy machine, members would otherwise be killed faster than their replacements can start.
+        if self.rng.random() < 0.5 and all(map(self.pool.is_ready, self._commits)):
+            self._kill(victim)
+            self._start_member()
+        else:
+            self._await_commit(victim)
+            self.pool.send_signal(victim, signal.SIGSTOP)
+            self._record_fault("paused", victim)
+            self._resume_s[victim] = time.monotonic() + self.rng.choice(PAUSES_S)
+        self._next_s = time.monotonic() + self.rng.choice(self.intervals_s)
 
     def end_faults(self) -> None:
         """Let the members work undisturbed until `close`."""

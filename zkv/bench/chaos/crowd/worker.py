@@ -159,7 +159,9 @@ class CrowdWorker(Worker):
         with self._lock:
             self.report.counts[SUCCEEDED if outcome == OK else FAILED] += 1
             if call.kind != LOCK:
-                ticket = 0 if outcome != OK else results[0][0] if call.kind == BATCH else results[0]
+                ticket = 0
+                if outcome == OK:
+                    ticket = results[0][0] if call.kind == BATCH else results[0]
                 self._draws.append(Draw(call.kind, call.receipt, start_ms, self.recorder.now_ms(), outcome, ticket))
 
     @contextmanager

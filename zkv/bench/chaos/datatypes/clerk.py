@@ -101,7 +101,9 @@ class Clerk(CrewMember):
         last = self.rng.choice((verbs.TAKE_FIRST, verbs.TAKE_LAST, verbs.LIST))
         steps = []
         for verb in (first, second, last):
-            steps += [PlannedStep(target, verb), *[PlannedStep(target, verbs.LIST)] * (verb == verbs.LENGTH)]
+            steps.append(PlannedStep(target, verb))
+            if verb == verbs.LENGTH:
+                steps.append(PlannedStep(target, verbs.LIST))
         if self.rng.random() < 0.2:
             steps.append(self._addition(self.rng.choice(TARGETS)))
         self._in_transaction(kv, steps, sleep_s=self.rng.choice((0, *SLEEPS_S)) / 2)
@@ -138,7 +140,10 @@ class Clerk(CrewMember):
         return PlannedStep(target, verbs.REMOVE, [known.pop() if known else self.new_value_name()])
 
     def _choose_generation(self) -> int:
-        return max(0, self.generation() - (self.rng.random() < 0.1))
+        generation = self.generation()
+        if self.rng.random() < 0.1:
+            generation -= 1
+        return max(0, generation)
 
     # --- The queue ----------------------------------------------------------------------------------------------------
 

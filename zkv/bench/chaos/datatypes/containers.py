@@ -142,7 +142,9 @@ class DequeContainer(CollectionContainer):
     def take(self, *, last: bool) -> list[str]:
         deque = self.collection()
         try:
-            return [name_of(deque.pop() if last else deque.popleft(timeout_s=POP_WAIT_S if self.is_alone else 0))]
+            if last:
+                return [name_of(deque.pop())]
+            return [name_of(deque.popleft(timeout_s=POP_WAIT_S if self.is_alone else 0))]
         except IndexError:
             return []
 

@@ -152,7 +152,9 @@ def read_calls(directory: Path) -> list[RecordedCall]:
         else:
             end = EndRecord(*record)
             call = latest[end.client]
-            call.end_ms, call.outcome, call.error = end.end_ms, end.outcome, end.error
+            call.end_ms = end.end_ms
+            call.outcome = end.outcome
+            call.error = end.error
     for call in calls:
         if call.is_transaction and call.results is None:
             call.outcome = NOT_DONE  # its function has never returned

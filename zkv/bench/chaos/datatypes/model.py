@@ -69,12 +69,8 @@ def _relevant(calls: Sequence[RecordedCall]) -> list[RecordedCall]:
             return True
         return not seen.isdisjoint(call.added()) or not set(call.removed()).issubset(call.added())
 
-    return [
-        call
-        for call in calls
-        if any(step.target != QUEUE for step in call.steps)
-        and (call.outcome == OK or (call.outcome == UNKNOWN and may_matter(call)))
-    ]
+    on_containers = [call for call in calls if any(step.target != QUEUE for step in call.steps)]
+    return [call for call in on_containers if call.outcome == OK or (call.outcome == UNKNOWN and may_matter(call))]
 
 
 def _after_acknowledgement(

@@ -47,8 +47,10 @@ def check_warehouse(site: ClusterRecords, show: Callable[[int, int], object]) ->
             undecided += 1
         jobs.add(calls)
         for call in calls:
-            transactions += call.is_transaction and call.outcome == OK
-            unknown += call.outcome == UNKNOWN
+            if call.is_transaction and call.outcome == OK:
+                transactions += 1
+            if call.outcome == UNKNOWN:
+                unknown += 1
             errors.update([call.error] if call.error else [])
             for step, result in call.answered() if call.outcome == OK else ():
                 counts = types[DEQUE if step.target == RECEIPTS else step.target]

@@ -77,9 +77,10 @@ class GatewayResults:
 
     def count(self, started: Started, ended: Ended) -> None:
         """Add a call to the figures."""
-        errors = [KILLED_CLIENT] if ended.end_ms == math.inf else [ended.error] if ended.error else []
+        errors = _errors_of(ended)
         self.succeeded[started.kind] += ended.outcome == OK
-        self.unknown += ended.outcome == UNKNOWN
+        if ended.outcome == UNKNOWN:
+            self.unknown += 1
         self.errors.update(errors)
         if started.kind == TRANSFER:
             self.transfers[_key_of(started)].outcomes[ended.outcome] += 1
@@ -89,8 +90,9 @@ class GatewayResults:
 
     def count_on_container(self, call: RecordedCall) -> None:
         """Add a call on a container to the figures."""
-        self.unknown += call.outcome == UNKNOWN
-        self.errors.update([KILLED_CLIENT] if call.end_ms == math.inf else [call.error] if call.error else [])
+        if call.outcome == UNKNOWN:
+            self.unknown += 1
+        self.errors.update(_errors_of(call))
         if call.outcome == OK:
             self.succeeded[CONTAINER] += 1
             self.succeeded[BLOCKING_POP] += _is_blocking(call)
@@ -190,14 +192,17 @@ def _check_counter_or_log(calls: Calls) -> None:
 
 def _operation_of(started: Started, ended: Ended) -> Operation:
     ((key, word),) = started.plan
-    kind = "get" if word is None else "incr" if started.kind == COUNTER else "append"
+    if word is None:
+        kind = "get"
+    else:
+        kind = "incr" if started.kind == COUNTER else "append"
     operation = Operation(started.client, kind, key, started.start_ms, word, ended.end_ms, ended.outcome)
     if ended.outcome == OK:
         (reply,) = ended.reads
         if word is not None:
             operation.result = operation.version = int(reply)
         elif started.kind == COUNTER:
-            operation.value = reply and int(reply)
+            operation.value = int(reply) if reply else reply
             operation.version = int(reply or 0)
         else:
             operation.value = reply
@@ -235,6 +240,13 @@ def _wrong_counters(transfers: dict[str, TransferTally]) -> Iterator[Violation]:
         if tally.is_wrong:
             kind = "lost-write" if (tally.executed or 0) < tally.outcomes[OK] else "duplicate-write"
             yield Violation(kind, f"{key} is {tally.executed}, but its transfers ended so: {dict(tally.outcomes)}")
+
+
+def _errors_of(call: Ended | RecordedCall) -> list[str]:
+    """Return a list of the error with which a call ended, or an empty one."""
+    if call.end_ms == math.inf:
+        return [KILLED_CLIENT]
+    return [call.error] if call.error else []
 
 
 def _key_of(started: Started) -> str:

@@ -92,7 +92,9 @@ class RedisConsumer(RedisCaller):
 
         def send(redis: RedisConnection, key: str) -> list[str]:
             reply = self._commit(redis, _POPS[target, verb], key)
-            return [] if not reply else [reply] if target == DEQUE else reply[:1]
+            if not reply:
+                return []
+            return [reply] if target == DEQUE else reply[:1]
 
         return self._record_step(PlannedStep(target, verb), generation, send)
 

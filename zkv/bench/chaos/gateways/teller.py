@@ -102,7 +102,7 @@ class RedisTeller(RedisCaller):
         """Read all accounts with one command, and check their total."""
 
         def read(redis: RedisConnection) -> None:
-            balances = [text and int(text) for text in redis.call("MGET", *ACCOUNTS)]
+            balances = [int(text) if text else text for text in redis.call("MGET", *ACCOUNTS)]
             wrong = describe_wrong_balances(balances)
             if wrong:
                 self.recorder.violation("wrong-total", f"in an audit through gateway {self.gateway}, {wrong}")

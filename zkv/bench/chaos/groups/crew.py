@@ -86,7 +86,8 @@ class GroupCrew(Crew):
             with Client(self.job.manager, timeout_s=5 * TIMEOUT_S) as kv:
                 for name in GROUPS:
                     violations += _drain(auditor, kv, name)
-                self._added, self._receipts = kv.get(ADDED_KEY, 0), read_receipts(kv)
+                self._added = kv.get(ADDED_KEY, 0)
+                self._receipts = read_receipts(kv)
         except ZkvError as error:
             violations.append(Violation("unavailable", f"the groups are unavailable after the faults: {error!r}"))
             return violations

@@ -119,7 +119,8 @@ class GroupWorker(CrewMember):
         while total < self.job.entries and not self.stopped.wait(pace.delay_s()):
             ended = self.outcome_of("stream add", partial(self.transact, kv, add))
             if ended.outcome == OK:
-                self.recorder.write_now(ADDS, total := ended.result)
+                total = ended.result
+                self.recorder.write_now(ADDS, total)
 
     def _work(self, kv: Client, number: int) -> None:
         name = GROUPS[number % len(GROUPS)]
