@@ -47,7 +47,8 @@ def combine_usage(
         for row in status.get("namespaces", ())
     }
     names = {node["boot"]: node["name"] for node in status["nodes"] if node["state"] == "up"}
-    known = [(name, reports[boot]) for boot, name in names.items() if reports.get(boot)]
+    by_name = [(name, reports.get(boot)) for boot, name in names.items()]
+    known = [(name, report) for name, report in by_name if report]
     counted = [report for _, report in known if report["census"]]
     missing = [
         {"node": name, "reason": OUTDATED if boot in reports else SILENT}

@@ -68,7 +68,8 @@ class Source:
             return False
         if now_s() >= self._taken_s + BACKLOG_GAP_S:
             return False
-        return count_waiting_tasks() > self.channel.qos.prefetch_count // 4
+        prefetch_count: int = self.channel.qos.prefetch_count
+        return count_waiting_tasks() > prefetch_count // 4
 
     def batch_size(self, *, in_batches: bool) -> int:
         """Return how many messages to take. `in_batches` says whether the whole batch is delivered right away."""
