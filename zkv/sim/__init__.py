@@ -9,6 +9,8 @@ A seed determines the whole run, so every failure can be replayed with `python -
 - `run`: one simulation run, with its workload, fault phase and final checks, and the interface of its parts.
 - `workload`: the keys and the mix of calls of a run.
 - `cluster`: the simulated cluster, which connects the processes, the network and the checks.
+- `recorder`: enters the results of calls and the applied writes into the history.
+- `ports`: probes of ports, and broken connections.
 - `unchecked`: that cluster without the checks.
 - `processes`: nodes, managers and clients, each with an inbox and a drifting clock.
 - `disk`, `wal_driver`: the WAL of a node, its file system, and the code that appends, compacts and repairs it.

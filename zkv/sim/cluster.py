@@ -1,8 +1,8 @@
 """The simulated cluster: production cores on an unreliable network in virtual time.
 
 One seed determines everything. After each step of a process, the cluster checks the invariants of that process and the
-global ones: which nodes may serve, what is committed, and what was replied. It also checks that each state that the
-manager persists is a valid successor of the previous one.
+global ones: which nodes may serve, what is committed, and what was replied. The cluster starts and stops the processes,
+and routes their frames. `Recorder` keeps the history, and `MapChecker` checks the manager's maps.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeGuard
 
-from zkv.checkers.linearizability import LOADED, NOT_DONE, OK, UNKNOWN, History, Operation, replaced_value
+from zkv.checkers.linearizability import History
 from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.client.calls import Call
@@ -22,12 +22,11 @@ from zkv.core.manager.effects import Persist, StoredState, apply_persist
 from zkv.core.namespaces import split
 from zkv.core.node.invariants import check_node
 from zkv.core.node.node import Node
-from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, DirectRoute
 from zkv.core.protocol.messages import Admin, Dead, Request, WritesPart, encode
 from zkv.core.settings import ClusterSettings
-from zkv.core.shardmap import DEAD, Shard, ShardMap, shard_of
+from zkv.core.shardmap import DEAD, ShardMap, shard_of
 from zkv.sim.checks.after_step import StepChecker
 from zkv.sim.checks.committed_state import CommitChecker
 from zkv.sim.checks.connection_order import OrderChecker
@@ -35,18 +34,19 @@ from zkv.sim.checks.handovers import CheckedManager
 from zkv.sim.checks.in_step import CheckedClient, CheckedNode
 from zkv.sim.checks.kept_copies import CopyChecker
 from zkv.sim.checks.lease_safety import LeaseChecker
+from zkv.sim.checks.map_changes import MapChecker, is_from_lost_state
 from zkv.sim.checks.replies import ReplyChecker
 from zkv.sim.checks.write_ledger import WriteLedger
 from zkv.sim.direct import DirectNetwork
 from zkv.sim.disk import SimDisk, Volume
 from zkv.sim.faults.random_reconfig import RandomManager
 from zkv.sim.network import Network, VirtualClock
+from zkv.sim.ports import Ports
 from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess, op_counter
+from zkv.sim.recorder import Recorder
 
 EXIT_REPORT_MS: Final = (1.0, 30.0)
 """Range of the delay with which a supervisor reports that a node has exited."""
-PROBE_MS: Final = (0.5, 5.0)
-"""Range of the time that a port probe takes, and that a client needs to notice a broken connection."""
 USUAL_DRIFT: Final = 0.01
 """The drift of correct clocks."""
 RIVAL_PID: Final = "rival"
@@ -63,11 +63,12 @@ frame. It is called with (counter name, None, node, None) when a node's counter 
 
 
 class SimCluster:
-    """One simulated cluster. Subclasses may replace the classes of the cores."""
+    """One simulated cluster. Subclasses may replace the classes of the cores and of the recorder."""
 
     node_class: type[Node] = CheckedNode
     manager_class: type[RandomManager] = CheckedManager
     client_class: type[ClientCore] = CheckedClient
+    recorder_class: type[Recorder] = Recorder
     has_drives = False
     """Whether nodes have disks, from which they recover their data after a restart."""
     has_wrong_clocks = True
@@ -145,16 +146,11 @@ class SimCluster:
         """The node that is connected to the rival manager instead of the real one."""
         self._outboxes: dict[str, list[Any]] = {}
         """Sender -> frames that are queued until a manager runs."""
-        self.changes = 0
-        """How often the map has changed."""
         self.map = ShardMap.empty()
-        self.rebuilt_ms: dict[int, float] = {}
-        """Shard -> when it was last reset, or got a replica from a disk instead of a backfill."""
         """The newest durable map. `manager_state` may have been replaced by an older copy."""
-        self._unseen_resets: set[tuple[int, int]] = set()
-        """(shard, first epoch) of the resets that no node has installed. A restored manager may still forget them."""
-        self._removed: set[tuple[str, int]] = set()
-        """(key, version) of the expiries and evictions that are in the history."""
+        self.map_checker = MapChecker(self)
+        self.recorder = self.recorder_class(self)
+        self.ports = Ports(self)
         self.manager = self.start_manager()
         for number in range(settings.nodes):
             self.start_node(f"server{number + 1}")
@@ -215,13 +211,14 @@ class SimCluster:
     def crash_manager(self) -> None:
         """Crash the manager. Its durable state survives."""
         self.manager.kill()
-        self._disconnect_clients(MANAGER)
+        self.ports.disconnect_clients(MANAGER)
         self.counters["manager crashes"] += 1
 
     def start_node(self, name: str) -> NodeProcess:
         """Start a node with a new boot id. It is empty unless it has a disk."""
         starts = [process for process in self.by_boot.values() if process.name == name]
-        if self.drives is not None and (living := [process for process in starts if process.alive]):
+        living = [process for process in starts if process.alive]
+        if self.drives is not None and living:
             return living[-1]  # that process has locked the data directory, so a second start fails
         start = len(starts) + 1
         drive = starts[-1].drive if starts else None
@@ -252,7 +249,7 @@ class SimCluster:
         process = self.nodes[name]
         self.collect_counters(process)
         process.kill()
-        self._disconnect_clients(process.boot)
+        self.ports.disconnect_clients(process.boot)
         self.direct.on_exit(process)
         self.counters["node crashes"] += 1
         if self.supervised:
@@ -263,7 +260,7 @@ class SimCluster:
         self.counters["nodes drained" if process.core.manager_link.released else "nodes rejected by the manager"] += 1
         self.collect_counters(process)
         process.kill()
-        self._disconnect_clients(process.boot)
+        self.ports.disconnect_clients(process.boot)
         self.direct.on_exit(process)
         self._report_dead(process)
 
@@ -342,7 +339,7 @@ class SimCluster:
 
     def check_frame(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
         """Check a frame that a node sends, before it is delivered."""
-        self._record_resets(process.core.map)
+        self.map_checker.record_resets(process.core.map)
         self.step_checker.check_frame(process, address, frame)
 
     def from_client(self, process: ClientProcess, address: int | bytes, frame: bytes) -> None:
@@ -359,9 +356,13 @@ class SimCluster:
                 self.order_checker.check_batch(process, address, frame)
             if self.direct.send(process, peer, address, frame):
                 return
-        target = self._manager_of(process, frame) if address == MANAGER else peer.pid if peer is not None else None
-        if target is not None:
-            self.network.send(process.pid, target, (process.pid.encode(), frame))
+        if address == MANAGER:
+            target = self._manager_of(process, frame)
+        elif peer is not None:
+            target = peer.pid
+        else:
+            return
+        self.network.send(process.pid, target, (process.pid.encode(), frame))
 
     def _manager_of(self, process: SimulatedProcess, frame: bytes) -> str:
         return RIVAL_PID if process.pid == self.misled else MANAGER_PID
@@ -379,63 +380,9 @@ class SimCluster:
     def _broadcast_targets(self) -> list[SimulatedProcess]:
         return list(self.processes.values())
 
-    def probe(self, manager: ManagerProcess, boot: int) -> None:
-        """Probe a node's port for the manager. Only a dead process or a forwarder refuses the connection."""
-        process = self.by_boot.get(boot)
-        link = (manager.pid, process.pid if process else "")
-
-        def complete() -> None:
-            refuses = process is not None and (self.forwarded or not process.alive)
-            if manager.alive and refuses and link not in self.network.partitioned:
-                manager.probes.append((boot, True))
-                manager.wake_in(0.0)
-
-        self.clock.after(self.rng.uniform(*PROBE_MS), complete)
-
-    def probe_for_client(self, client: ClientProcess, peer: int) -> None:
-        """Probe a peer's port for a client. Only a dead process refuses the connection."""
-        process = self.manager if peer == MANAGER else self.by_boot[peer]
-
-        def complete() -> None:
-            if (client.pid, process.pid) not in self.network.partitioned:
-                alive = self.has_manager() if peer == MANAGER else process.alive
-                client.probe_results.append((peer, None if alive else "connection refused"))
-                client.wake_in(0.0)
-
-        self.clock.after(self.rng.uniform(*PROBE_MS), complete)
-
     def has_manager(self) -> bool:
         """Return whether the port of any manager is open."""
         return self.manager.alive
-
-    def reset(self, first: str, other: str) -> None:
-        """Break the connection between two processes."""
-        self.network.reset((first, other))
-        self.network.reset((other, first))
-        self.direct.reset(first, other)
-        ends = self.processes[first], self.processes[other]
-        for client, peer in (ends, ends[::-1]):
-            if isinstance(client, ClientProcess) and not isinstance(peer, ClientProcess):
-                self.disconnect(client, peer.boot if isinstance(peer, NodeProcess) else MANAGER)
-
-    def _disconnect_clients(self, peer: int) -> None:
-        """Break the connections of all clients to a process that has exited."""
-        for client in [process for process in self.processes.values() if isinstance(process, ClientProcess)]:
-            self.disconnect(client, peer)
-
-    def disconnect(self, client: ClientProcess, peer: int) -> None:
-        """Tell a client that its connection broke, unless it is partitioned from the peer.
-
-        The notice may overtake frames that are in flight.
-        """
-        pid = MANAGER_PID if peer == MANAGER else self.by_boot[peer].pid
-
-        def notify() -> None:
-            if (pid, client.pid) not in self.network.partitioned:
-                client.broken.append(peer)
-                client.wake_in(0.0)
-
-        self.clock.after(self.rng.uniform(*PROBE_MS), notify)
 
     def _deliver(self, sender: str, receiver: str, message: Any) -> bool:
         """Pass an arriving frame to its receiver, and return whether that happened."""
@@ -471,8 +418,8 @@ class SimCluster:
         else:
             process.step()
         if isinstance(process, NodeProcess):
-            self._record_resets(process.core.map)
-            applied_now = self._record_applied(process)
+            self.map_checker.record_resets(process.core.map)
+            applied_now = self.recorder.record_applied(process)
             check_node(process.core)
             self.step_checker.check_node(process, applied_now)
             self.copy_checker.check_node(process)
@@ -486,176 +433,27 @@ class SimCluster:
             process.core.check_invariants()
             self.step_checker.check_manager(process)
 
-    def _record_applied(self, process: NodeProcess) -> list[WritesPart]:
-        """Record and return the writes that a node applied in this step. Add expiries and evictions to the history."""
-        assert isinstance(process.core, CheckedNode)
-        recording = process.core.recording_history
-        parts = recording.added
-        recording.added = []
-        for part in parts:
-            self.commit_checker.record_applied(part, self.clock.now_ms)
-            if self.ledger is not None:
-                self.ledger.record_applied(part, self.clock.now_ms)
-            if part.client == SYSTEM:
-                for key, version in zip(part.keys, part.versions, strict=True):
-                    if self.is_in_history(key) and (key, version) not in self._removed:
-                        self._removed.add((key, version))
-                        expired = part.batch == wire.EXPIRE_EVENT
-                        self.history.record_removal(key, version, self.clock.now_ms, expired=expired)
-        return parts
-
     def persist(self, effect: Persist) -> None:
-        """Make a manager's change durable, and check that map versions and epochs only increase."""
+        """Make a manager's change durable, and check its map."""
         before = self.manager_state
         self.manager_state = apply_persist(before, effect)
         self.state_history.append(self.manager_state)
         new = self.manager_state.map
-        old = self.map
-        is_abandoned = new.cluster == old.cluster and not new.follows(old)
-        if old.version and effect.delta is None and (new.version <= old.version or is_abandoned):
-            return  # the manager lost its state, and has no map yet or one that it recovered from a member
-        if old.version and new.version and new.cluster != old.cluster:
-            # This is a new cluster. It is a violation if any replica of the former one is alive.
-            for shard, (was, now) in enumerate(zip(old.shards, new.shards, strict=True)):
-                self.lease_checker.record_epoch(shard, now)
-                self._shard_was_reset(shard, was, now)
+        if not is_from_lost_state(self.map, new, effect):
+            self.map_checker.check_change(self.map, new, effect, before)
             self.map = new
-            return
-        if new.version and not new.follows(old) and new.version != old.version:
-            # Only the lost state had the last change. No member knows it, or the manager would have recovered it.
-            old = before.map if before is not None else old
-        if new.version < old.version:
-            raise Violation("invalid-map", f"the map version decreased from {old.version} to {new.version}")
-        for member in new.members.values():
-            if member.state == DEAD and self.by_boot[member.boot].alive:
-                raise Violation(
-                    "false-death", f"{self.by_boot[member.boot].pid} is alive, but the map lists it as dead (SAFETY 32)"
-                )
-        self.lease_checker.record_timers(new)
-        for shard, learners in effect.backfilled.items():
-            self.commit_checker.check_new_replicas(shard, sorted(learners))
-        for shard, now in enumerate(new.shards):
-            if not old.shards or now.epoch != old.shards[shard].epoch:
-                self.lease_checker.record_epoch(shard, now)
-        for shard, (was, now) in enumerate(zip(old.shards, new.shards, strict=False)):
-            if now.epoch < was.epoch or (now.epoch == was.epoch and now.replicas != was.replicas):
-                raise Violation("invalid-map", f"shard {shard} changed without a higher epoch, from {was} to {now}")
-            if not {*was.replicas, *was.learners}.issuperset(now.replicas):
-                self.rebuilt_ms[shard] = self.clock.now_ms
-            if now.created_epoch > was.created_epoch:
-                self._shard_was_reset(shard, was, now)
-            elif now.replicas != was.replicas and (shard, now.created_epoch) not in self._unseen_resets:
-                self.commit_checker.check_new_replicas(shard, set(now.replicas).difference(was.replicas))
-        self.changes += new.version > old.version
-        self.map = new
-
-    def _shard_was_reset(self, shard: int, was: Shard, now: Shard) -> None:
-        self.counters["shards reset"] += 1
-        self.rebuilt_ms[shard] = self.clock.now_ms
-        alive = [self.by_boot[boot].pid for boot in was.replicas if self.by_boot[boot].alive]
-        if alive:
-            raise Violation("false-death", f"shard {shard} was reset although it has live replicas: {', '.join(alive)}")
-        self._unseen_resets.add((shard, now.created_epoch))
-
-    def _record_resets(self, installed: ShardMap) -> None:
-        """Void the earlier writes of the shards whose reset a node is the first to install (SAFETY 33)."""
-        for shard, epoch in sorted(self._unseen_resets) if installed.shards else ():
-            if installed.shards[shard].created_epoch >= epoch:
-                self._unseen_resets.remove((shard, epoch))
-                base = epoch << wire.COUNTER_BITS
-                self.commit_checker.reset(shard, base)
-                if self.ledger is not None:
-                    self.ledger.reset(shard, base, self.clock.now_ms)
-                for key in list(self.history.operations):
-                    if shard_of(key, self.settings.shards) == shard:
-                        self.history.reset(key, base, self.clock.now_ms)
 
     def call_finished(self, process: ClientProcess, call: Call, context: Any) -> None:
         """Check a finished call, record it in the history, and run its callback.
 
         `context` is the pair (operations, callback or None) that was passed to `ClientProcess.submit`.
         """
-        operations, then = context
+        recorded, then = context
         assert isinstance(process.stepped_core, CheckedClient)
         self.reply_checker.check_finished_call(process.stepped_core, call, call.columns()[2])
-        self.record(call, operations)
+        self.recorder.record_call(call, recorded)
         if then is not None:
             then()
-
-    def record(self, call: Call, operations: list[Operation]) -> None:
-        """Record the results of a call in its operations."""
-        now_ms = self.clock.now_ms
-        if call.failures:
-            self.counters["calls failed"] += 1
-        versions, values, statuses, _ = call.columns()
-        newest: dict[str, int] = {}
-        for place, operation in enumerate(operations):
-            failure = call.failures.get(place)
-            if failure is not None:
-                operation.end_ms = now_ms if operation.kind == "get" or not failure.unknown else float("inf")
-                operation.outcome = UNKNOWN if failure.unknown else NOT_DONE
-                if operation.outcome == NOT_DONE and operation.kind == "put" and not operation.key.startswith(LOADED):
-                    self.commit_checker.check_never_written(operation.value, operation)
-                continue
-            op = call.op if isinstance(call.op, int) else call.op[place]
-            operand = None if call.operands is None else call.operands[place]
-            if call.ack == wire.ACK_PRIMARY and operation.kind != "get":
-                # The write can still be lost with its primary. If it is ever read, it was done by now (SAFETY 27).
-                self.counters["writes acknowledged early"] += 1
-                if statuses[place] == wire.OK:
-                    operation.early_ack = now_ms, versions[place]
-                    self._record_result(operation, op, operand, wire.OK, values[place])
-                continue
-            operation.end_ms = now_ms
-            operation.outcome = OK
-            operation.version = versions[place]
-            self._record_result(operation, op, operand, statuses[place], values[place])
-            if isinstance(call.op, bytes) and versions[place]:
-                # The operations of one call on one key take effect in order.
-                before = newest.get(operation.key, 0)
-                newest[operation.key] = versions[place]
-                writes = operation.kind != "get" and operation.existed
-                if versions[place] < before or (versions[place] == before and writes):
-                    raise Violation("out-of-order", f"the operations of one call took effect out of order: {operation}")
-            if operation.outcome == OK or operation.kind == "get":
-                self.commit_checker.check_result(operation.key, versions[place], self.map.shards, operation)
-
-    def _record_result(self, operation: Operation, op: int, operand: int | None, status: int, value: Any) -> None:
-        """Record the status and the value of an operation's reply."""
-        op = operations.CACHED_READS.get(op, op)
-        operation.existed = status == wire.OK
-        operation.stale = op == operations.GET_STALE
-        self.counters["conditions that failed"] += status == wire.UNMET
-        if status == wire.NO_ROOM:
-            operation.outcome = NOT_DONE
-            self.counters["writes refused at the memory limit"] += 1
-            return
-        if status not in (wire.OK, wire.UNMET):
-            raise Violation("wrong-result", f"a reply has the unexpected status {status}: {operation}")
-        if op == operations.EXISTS and not isinstance(value, bool):
-            raise Violation("wrong-result", f"EXISTS returned a value that is not a bool: {operation}")
-        if op == operations.TTL:
-            value = value is not None
-        if value and op in (operations.EXISTS, operations.TTL):
-            # The reply has only a version. If the write of that version is not known yet, the read proves nothing.
-            written = [write for write in self.history.operations[operation.key] if write.version == operation.version]
-            operation.value = next((write.value for write in written if write.kind == "put" and write.existed), None)
-            operation.outcome = OK if operation.value is not None else UNKNOWN
-            self.counters["positive results of exists and ttl"] += 1
-        elif op in (operations.EXISTS, operations.TTL):
-            operation.value = None
-        elif operation.kind == "get":
-            operation.value = value
-        elif operation.kind in ("incr", "append"):
-            operation.result = value
-            if value is None and operation.existed:
-                raise Violation("wrong-result", f"the reply to a write lacks its result: {operation}")
-        else:
-            operation.saw = replaced_value(op, operand, value)
-            # Conditional deletes are exempt: they fail on a missing key whatever the version of its tombstone.
-            compares = op in (operations.PUT_IF_VERSION, operations.PUT_KEEPING_TTL)
-            if compares and not operation.existed and operation.version == operand and operand:
-                raise Violation("wrong-result", f"a conditional write failed although its condition held: {operation}")
 
     def run(self, until_ms: float) -> None:
         """Run the simulation until the virtual time `until_ms`."""

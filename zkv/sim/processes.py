@@ -376,6 +376,13 @@ class NodeProcess(SimulatedProcess):
             self.wake_in(0.0)
 
 
+class Prober(Protocol):
+    """Probes ports for managers and clients (`zkv.sim.ports`)."""
+
+    def probe(self, manager: ManagerProcess, boot: int) -> None: ...
+    def probe_for_client(self, client: ClientProcess, peer: int) -> None: ...
+
+
 class ManagerEnvironment(Environment, Protocol):
     """What a manager needs from the simulated cluster."""
 
@@ -394,7 +401,8 @@ class ManagerEnvironment(Environment, Protocol):
 
     def persist(self, effect: Persist) -> None: ...
     def broadcast(self, frame: bytes) -> None: ...
-    def probe(self, manager: ManagerProcess, boot: int) -> None: ...
+    @property
+    def ports(self) -> Prober: ...
     def crash_manager(self) -> None: ...
 
 
@@ -487,7 +495,7 @@ class ManagerProcess(SimulatedProcess):
             elif isinstance(effect, Publish):
                 self.sim.broadcast(effect.frame)
             elif isinstance(effect, Probe):
-                self.sim.probe(self, effect.boot)
+                self.sim.ports.probe(self, effect.boot)
         self.wake_at(self.core.next_wake_ms)
 
     def _apply_rival_effects(self, effects: Sequence[Effect]) -> None:
@@ -511,7 +519,8 @@ class ClientEnvironment(Environment, Protocol):
     client_class: type[ClientCore]
 
     def from_client(self, process: ClientProcess, address: int | bytes, frame: bytes) -> None: ...
-    def probe_for_client(self, client: ClientProcess, peer: int) -> None: ...
+    @property
+    def ports(self) -> Prober: ...
     def call_finished(self, process: ClientProcess, call: Call, context: Any) -> None: ...
 
 
@@ -609,7 +618,7 @@ class ClientProcess(SimulatedProcess):
                 self.sim.from_client(self, address, frame)
                 self.sim.counters["requests of fast batches"] += core.fast_batches.call is not None
         for peer in core.pending_peers.to_probe:
-            self.sim.probe_for_client(self, peer)
+            self.sim.ports.probe_for_client(self, peer)
         core.pending_peers.to_probe.clear()
         if core.gone:
             self.sim.counters["clients replaced after a change of cluster"] += 1

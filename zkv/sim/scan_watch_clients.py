@@ -345,7 +345,7 @@ class Watcher:
 
     def _check_loss(self, watch: _Watch) -> None:
         """Check that a lost watch has missed one of its own events, unless a shard has lost all its memory."""
-        if all(self.sim.rebuilt_ms.get(shard, -inf) < watch.created_ms for shard in watch.shards):
+        if all(self.sim.map_checker.rebuilt_ms.get(shard, -inf) < watch.created_ms for shard in watch.shards):
             self.sim.counters["losses of watches checked"] += 1
             if not self._unfetched(watch):
                 raise Violation("wrong-watch", f"a watch of {self.prefix!r} in {watch.shards} is lost without an event")

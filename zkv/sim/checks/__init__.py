@@ -3,6 +3,7 @@
 - `after_step`: finds what changed in a step, and calls the other checks.
 - `in_step`: subclasses of the cores that check states which do not outlast a step.
 - `committed_state`: committed writes are on all in-sync replicas, and only they are visible.
+- `map_changes`: each durable map is a valid successor of the previous one.
 - `kept_copies`: no complete copy is discarded before it has been replaced.
 - `handovers`: a stopping node leaves a shard only to a replica that stays.
 - `diverged_sides`: the steps of the manual recover the data after maps have diverged.

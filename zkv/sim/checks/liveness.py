@@ -218,11 +218,11 @@ class Liveness:
         sim = self.sim
         changes = -1
         until_ms = sim.clock.now_ms + HEAL_MS
-        while problem := self._unsettled() or ("the map keeps changing" if sim.changes != changes else ""):
+        while problem := self._unsettled() or ("the map keeps changing" if sim.map_checker.changes != changes else ""):
             if sim.clock.now_ms > until_ms:
                 raise Violation("no-convergence", f"{problem}: {self.run.describe_cluster()}")
             self.run.wait(lambda: not self._unsettled(), until_ms - sim.clock.now_ms)
-            changes = sim.changes
+            changes = sim.map_checker.changes
             sim.run(sim.clock.now_ms + STABLE_MS)
 
     def _unsettled(self) -> str:

@@ -471,7 +471,7 @@ class FaultInjector:
         self.sim.counters["connections broken"] += 3
         for _ in range(3):
             first, other = self.rng.sample(self._pids(), 2)
-            self.sim.reset(first, other)
+            self.sim.ports.reset(first, other)
 
     def _slow(self) -> None:
         """Add latency to a random link for a while."""

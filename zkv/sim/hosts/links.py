@@ -96,7 +96,7 @@ class HostConnection(AsyncConnection):
         current_host().on_dispose.append(self._close_clients)
 
     def _start_probe(self, peer: int, endpoint: str) -> None:
-        self._endpoint.sim.probe_for_client(self._endpoint, peer)
+        self._endpoint.sim.ports.probe_for_client(self._endpoint, peer)
 
     def _release_session(self, wait_ms: float) -> None:
         super()._release_session(0.0)  # no time passes within a step

@@ -13,6 +13,7 @@ from zkv.core.protocol import wire
 from zkv.core.quotas import NO_POLICY, Policy
 from zkv.sim.processes import ManagerProcess, NodeProcess, SimulatedProcess
 from zkv.sim.quotas.step_checks import QuotaChecker, sizes_in
+from zkv.sim.recorder import Recorder
 from zkv.sim.variants.operated_cluster import OperatedCluster
 
 CONFIRMED: Final = "policies confirmed"
@@ -22,8 +23,23 @@ SPREAD: Final = "large or busy shards moved"
 REFUSED: Final = "writes refused for a quota"
 
 
+class QuotaRecorder(Recorder):
+    """A recorder that also checks the refusals for lack of room."""
+
+    def _record_result(self, operation: Operation, op: int, operand: int | None, status: int, value: Any) -> None:
+        super()._record_result(operation, op, operand, status, value)
+        if status == wire.NO_ROOM and op == operations.DELETE:
+            raise Violation("wrong-refusal", f"a delete was refused for lack of room: {operation}")
+        if status == wire.NO_ROOM and value and isinstance(value[-1], str):
+            self._sim.counters[REFUSED] += 1
+            if value[-1] != owner_of(operation.key):
+                raise Violation("wrong-refusal", f"a write was refused for the quota of {value[-1]}: {operation}")
+
+
 class QuotaCluster(OperatedCluster):
     """A cluster with quotas."""
+
+    recorder_class = QuotaRecorder
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.keeps_policies = True
@@ -117,12 +133,3 @@ class QuotaCluster(OperatedCluster):
             found = policies.get(name, NO_POLICY)
             if found not in self._expected_policies(name):
                 raise Violation("lost-policy", f"{name} has {found}, but {self._confirmed.get(name)} was confirmed")
-
-    def _record_result(self, operation: Operation, op: int, operand: int | None, status: int, value: Any) -> None:
-        super()._record_result(operation, op, operand, status, value)
-        if status == wire.NO_ROOM and op == operations.DELETE:
-            raise Violation("wrong-refusal", f"a delete was refused for lack of room: {operation}")
-        if status == wire.NO_ROOM and value and isinstance(value[-1], str):
-            self.counters[REFUSED] += 1
-            if value[-1] != owner_of(operation.key):
-                raise Violation("wrong-refusal", f"a write was refused for the quota of {value[-1]}: {operation}")

@@ -415,7 +415,7 @@ class Waiters:
             return
         sim = self._sim
         began_ms = self._sim.clock.now_ms
-        changes = self._sim.changes
+        changes = self._sim.map_checker.changes
         writer, doomed, *owners = (self._new_owner() for _ in range(4))
         for case in self._cases:
             self._run(writer, self._surely(case, self._play(case, writer, owners, doomed)))
@@ -460,7 +460,7 @@ class Waiters:
         """Run until all waiters of a case have returned. If shards have moved, they get the time of a lost poll too."""
         sim = self._sim
         while case.returned < case.waiters:
-            grace_ms = LOST_POLL_MS if sim.changes != changes else 0
+            grace_ms = LOST_POLL_MS if sim.map_checker.changes != changes else 0
             if sim.clock.now_ms >= limit_ms + grace_ms:
                 late_ms = sim.clock.now_ms - case.due_ms
                 raise Violation(

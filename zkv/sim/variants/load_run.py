@@ -260,11 +260,12 @@ class LoadWorkload(ClientWorkload):
         if not has_room:
             return
         quota_bytes = (sim.stored_bytes(NAMESPACE) + large_bytes) // 2
-        changes = sim.changes
+        changes = sim.map_checker.changes
         confirm_policy(sim, wait, NAMESPACE, Policy(quota_bytes, "none"))
         wait(bool, REPORT_MS)
         loaded = self._load_all(wait, 2 * CALL_ITEMS, exceeds_quota=True)
-        if sim.stored_bytes(NAMESPACE) > quota_bytes and sim.changes == changes:  # a new primary estimates its room
+        is_same_map = sim.map_checker.changes == changes  # a new primary estimates its room
+        if sim.stored_bytes(NAMESPACE) > quota_bytes and is_same_map:
             raise Violation("quota-exceeded", f"a load has stored {sim.sizes(NAMESPACE)} in a quota of {quota_bytes}")
         sim.counters["loads stopped part of the way by a quota"] += 0 < loaded < len(KEYS)
         # A quota needs no room for the old edition of a key beside the new one.

@@ -125,7 +125,7 @@ class StandbyProcess(ManagerProcess):
                     if leaders.current == self.pid and getattr(sim.processes[pid], "subscribed", True):
                         sim.network.send(self.pid, pid, (PUBLISH, frame))
             case Probe(boot):
-                sim.probe(self, boot)
+                sim.ports.probe(self, boot)
             case Swap(_, pages) if len(pages) > 1:
                 serial = head_of(pages).serial
                 if serial not in self._sent:

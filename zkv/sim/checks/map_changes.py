@@ -1,0 +1,125 @@
+"""Check that each map that the manager persists is a valid successor of the previous one."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Protocol
+
+from zkv.checkers.linearizability import History
+from zkv.checkers.violations import Violation
+from zkv.core.manager.effects import Persist, StoredState
+from zkv.core.protocol import wire
+from zkv.core.settings import ClusterSettings
+from zkv.core.shardmap import DEAD, Shard, ShardMap, shard_of
+from zkv.sim.checks.committed_state import CommitChecker
+from zkv.sim.checks.lease_safety import LeaseChecker
+from zkv.sim.checks.write_ledger import WriteLedger
+from zkv.sim.network import VirtualClock
+from zkv.sim.processes import NodeProcess
+
+
+class MapEnvironment(Protocol):
+    """What `MapChecker` needs from the simulated cluster."""
+
+    settings: ClusterSettings
+    clock: VirtualClock
+    counters: Counter[str]
+    by_boot: dict[int, NodeProcess]
+    history: History
+    ledger: WriteLedger | None
+    lease_checker: LeaseChecker
+    commit_checker: CommitChecker
+
+
+def is_from_lost_state(old: ShardMap, new: ShardMap, effect: Persist) -> bool:
+    """Return whether a manager that lost its state has no map yet, or one that it has recovered from a member."""
+    if not old.version or effect.delta is not None:
+        return False
+    is_abandoned = new.cluster == old.cluster and not new.follows(old)
+    return new.version <= old.version or is_abandoned
+
+
+class MapChecker:
+    """Checks the changes of the map, and tells the other checks about new epochs and shards that were reset."""
+
+    def __init__(self, sim: MapEnvironment) -> None:
+        self._sim = sim
+        self.changes = 0
+        """How often the map has changed."""
+        self.rebuilt_ms: dict[int, float] = {}
+        """Shard -> when it was last reset, or got a replica from a disk instead of a backfill."""
+        self._unseen_resets: set[tuple[int, int]] = set()
+        """(shard, first epoch) of the resets that no node has installed. A restored manager may still forget them."""
+
+    def check_change(self, old: ShardMap, new: ShardMap, effect: Persist, before: StoredState | None) -> None:
+        """Check that map versions and epochs only increase, and that no live node is given up.
+
+        `old` is the newest map that was durable, and `before` is the state to which the manager has applied `effect`.
+        """
+        if old.version and new.version and new.cluster != old.cluster:
+            self._check_new_cluster(old, new)
+            return
+        is_branch = new.version and not new.follows(old) and new.version != old.version
+        if is_branch and before is not None:
+            # Only the lost state had the last change. No member knows it, or the manager would have recovered it.
+            old = before.map
+        if new.version < old.version:
+            raise Violation("invalid-map", f"the map version decreased from {old.version} to {new.version}")
+        self._check_deaths(new)
+        self._sim.lease_checker.record_timers(new)
+        for shard, learners in effect.backfilled.items():
+            self._sim.commit_checker.check_new_replicas(shard, sorted(learners))
+        for shard, now in enumerate(new.shards):
+            if not old.shards or now.epoch != old.shards[shard].epoch:
+                self._sim.lease_checker.record_epoch(shard, now)
+        for shard, (was, now) in enumerate(zip(old.shards, new.shards, strict=False)):
+            self._check_shard(shard, was, now)
+        if new.version > old.version:
+            self.changes += 1
+
+    def _check_new_cluster(self, old: ShardMap, new: ShardMap) -> None:
+        """Check that no replica of the former cluster is alive."""
+        for shard, (was, now) in enumerate(zip(old.shards, new.shards, strict=True)):
+            self._sim.lease_checker.record_epoch(shard, now)
+            self._shard_was_reset(shard, was, now)
+
+    def _check_deaths(self, new: ShardMap) -> None:
+        by_boot = self._sim.by_boot
+        for member in new.members.values():
+            if member.state == DEAD and by_boot[member.boot].alive:
+                raise Violation(
+                    "false-death", f"{by_boot[member.boot].pid} is alive, but the map lists it as dead (SAFETY 32)"
+                )
+
+    def _check_shard(self, shard: int, was: Shard, now: Shard) -> None:
+        if now.epoch < was.epoch or (now.epoch == was.epoch and now.replicas != was.replicas):
+            raise Violation("invalid-map", f"shard {shard} changed without a higher epoch, from {was} to {now}")
+        if not {*was.replicas, *was.learners}.issuperset(now.replicas):
+            self.rebuilt_ms[shard] = self._sim.clock.now_ms
+        if now.created_epoch > was.created_epoch:
+            self._shard_was_reset(shard, was, now)
+        elif now.replicas != was.replicas and (shard, now.created_epoch) not in self._unseen_resets:
+            self._sim.commit_checker.check_new_replicas(shard, set(now.replicas).difference(was.replicas))
+
+    def _shard_was_reset(self, shard: int, was: Shard, now: Shard) -> None:
+        self._sim.counters["shards reset"] += 1
+        self.rebuilt_ms[shard] = self._sim.clock.now_ms
+        alive = [self._sim.by_boot[boot].pid for boot in was.replicas if self._sim.by_boot[boot].alive]
+        if alive:
+            raise Violation("false-death", f"shard {shard} was reset although it has live replicas: {', '.join(alive)}")
+        self._unseen_resets.add((shard, now.created_epoch))
+
+    def record_resets(self, installed: ShardMap) -> None:
+        """Void the earlier writes of the shards whose reset a node is the first to install (SAFETY 33)."""
+        if not installed.shards:
+            return
+        for shard, epoch in sorted(self._unseen_resets):
+            if installed.shards[shard].created_epoch >= epoch:
+                self._unseen_resets.remove((shard, epoch))
+                base = epoch << wire.COUNTER_BITS
+                self._sim.commit_checker.reset(shard, base)
+                if self._sim.ledger is not None:
+                    self._sim.ledger.reset(shard, base, self._sim.clock.now_ms)
+                for key in list(self._sim.history.operations):
+                    if shard_of(key, self._sim.settings.shards) == shard:
+                        self._sim.history.reset(key, base, self._sim.clock.now_ms)
