@@ -205,7 +205,7 @@ class SnapshotWriter:
             return False
         if shard.position is None:
             shard.position = version
-        elif shard.position != version:
+        elif not self._continues_snapshot(shard, version):
             return False
         if keys:
             entries = Entries(shard.number, shard.attempt, keys, versions, values, expiries)
@@ -213,6 +213,10 @@ class SnapshotWriter:
         if cursor is not None:
             shard.cursor = cursor
         return True
+
+    def _continues_snapshot(self, shard: _Shard, version: int) -> bool:
+        """Return whether a page has the position of the earlier ones, which a takeover or an expired scan changes."""
+        return shard.position == version
 
     def _restart(self, shard: _Shard) -> None:
         if max(shard.attempt, self._cuts if self.has_lost_cut else 0) >= self._attempts:
