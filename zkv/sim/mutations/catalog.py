@@ -984,7 +984,7 @@ def rule_28_fast_path_ignores_expiry(patch: Patch) -> None:
 def dump_snapshot_continues_after_takeover(patch: Patch) -> None:
     """The snapshot of a shard continues after a takeover, with the current data of the new primary."""
     patch.set(wire, "ANY_ORDER", 0)  # every attempt is sorted, and not only those after a restart
-    patch.edit(SnapshotWriter, "_write_page", "shard.position != version", "False")
+    patch.set(SnapshotWriter, "_continues_snapshot", lambda self, shard, version: True)
 
 
 @dump_mutation
