@@ -272,7 +272,8 @@ class NodeProcess(SimulatedProcess):
         self.inbox = others
         sent = self._step_core(frames, now_ms, (), is_full_step=False)
         self._direct_loop.after_direct_step(sent)
-        if self.inbox or self.events or self.direct_changes or self.is_terminated:
+        has_input = self.inbox or self.events or self.direct_changes
+        if has_input or self.is_terminated:
             self._direct_loop.end()
             self.wake_in(0.0)
 
@@ -375,6 +376,13 @@ class NodeProcess(SimulatedProcess):
             self.wake_in(0.0)
 
 
+class Prober(Protocol):
+    """Probes ports for managers and clients (`zkv.sim.ports`)."""
+
+    def probe(self, manager: ManagerProcess, boot: int) -> None: ...
+    def probe_for_client(self, client: ClientProcess, peer: int) -> None: ...
+
+
 class ManagerEnvironment(Environment, Protocol):
     """What a manager needs from the simulated cluster."""
 
@@ -393,7 +401,8 @@ class ManagerEnvironment(Environment, Protocol):
 
     def persist(self, effect: Persist) -> None: ...
     def broadcast(self, frame: bytes) -> None: ...
-    def probe(self, manager: ManagerProcess, boot: int) -> None: ...
+    @property
+    def ports(self) -> Prober: ...
     def crash_manager(self) -> None: ...
 
 
@@ -423,8 +432,11 @@ class ManagerProcess(SimulatedProcess):
             clock_id=self.clock_id,
         )
         self.apply_reconfig_rates()
-        self.wall_ms = int(sim.clock.now_ms) + WALL_MS + sim.rng.choice((0, 0, -(10**7), 10**7)) * sim.has_wrong_clocks
+        jump_ms = sim.rng.choice((0, 0, -(10**7), 10**7))
+        self.wall_ms = int(sim.clock.now_ms) + WALL_MS
         """The wall clock at the start. It may have jumped, which must not affect expiries."""
+        if sim.has_wrong_clocks:
+            self.wall_ms += jump_ms
         is_stale = stored is None or stored.map.version < sim.map.version
         if is_stale and (sim.has_wrong_clocks or not sim.has_drives):  # disks remember their epochs
             # New clusters and shards get higher versions than earlier ones, unless the clock was set back or epochs
@@ -483,7 +495,7 @@ class ManagerProcess(SimulatedProcess):
             elif isinstance(effect, Publish):
                 self.sim.broadcast(effect.frame)
             elif isinstance(effect, Probe):
-                self.sim.probe(self, effect.boot)
+                self.sim.ports.probe(self, effect.boot)
         self.wake_at(self.core.next_wake_ms)
 
     def _apply_rival_effects(self, effects: Sequence[Effect]) -> None:
@@ -507,7 +519,8 @@ class ClientEnvironment(Environment, Protocol):
     client_class: type[ClientCore]
 
     def from_client(self, process: ClientProcess, address: int | bytes, frame: bytes) -> None: ...
-    def probe_for_client(self, client: ClientProcess, peer: int) -> None: ...
+    @property
+    def ports(self) -> Prober: ...
     def call_finished(self, process: ClientProcess, call: Call, context: Any) -> None: ...
 
 
@@ -573,7 +586,8 @@ class ClientProcess(SimulatedProcess):
         now_ms = call.started_ms
         self.sim.counters.update(op_counter(number) for number in (op if isinstance(op, bytes) else (op,)))
         self.calls[call] = context
-        if self.fast_path_rng.random() < 0.8 and (fast := self.core.send_fast(call, now_ms)) is not None:
+        fast = self.core.send_fast(call, now_ms) if self.fast_path_rng.random() < 0.8 else None
+        if fast is not None:
             self.sim.counters["calls on the fast path"] += 1
             self.sim.from_client(self, *fast)
             self.wake_at(self.core.next_wake_ms)
@@ -604,7 +618,7 @@ class ClientProcess(SimulatedProcess):
                 self.sim.from_client(self, address, frame)
                 self.sim.counters["requests of fast batches"] += core.fast_batches.call is not None
         for peer in core.pending_peers.to_probe:
-            self.sim.probe_for_client(self, peer)
+            self.sim.ports.probe_for_client(self, peer)
         core.pending_peers.to_probe.clear()
         if core.gone:
             self.sim.counters["clients replaced after a change of cluster"] += 1

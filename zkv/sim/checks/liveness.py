@@ -218,11 +218,11 @@ class Liveness:
         sim = self.sim
         changes = -1
         until_ms = sim.clock.now_ms + HEAL_MS
-        while problem := self._unsettled() or ("the map keeps changing" if sim.changes != changes else ""):
+        while problem := self._unsettled() or ("the map keeps changing" if sim.map_checker.changes != changes else ""):
             if sim.clock.now_ms > until_ms:
                 raise Violation("no-convergence", f"{problem}: {self.run.describe_cluster()}")
             self.run.wait(lambda: not self._unsettled(), until_ms - sim.clock.now_ms)
-            changes = sim.changes
+            changes = sim.map_checker.changes
             sim.run(sim.clock.now_ms + STABLE_MS)
 
     def _unsettled(self) -> str:
@@ -249,10 +249,12 @@ class Liveness:
         sim = self.sim
         total_bytes = 0
         for shard, entry in enumerate(sim.map.shards):
-            if entry.replicas and (primary := sim.by_boot[entry.primary]).alive:
-                exported = primary.core.state.storage.history.export([shard])
-                copies = max(len(entry.learners), sim.settings.replicas - len(entry.replicas))
-                total_bytes += copies * sum(size_of(event.value) for rows, _ in exported for _, event in rows)
+            if entry.replicas:
+                primary = sim.by_boot[entry.primary]
+                if primary.alive:
+                    exported = primary.core.state.storage.history.export([shard])
+                    copies = max(len(entry.learners), sim.settings.replicas - len(entry.replicas))
+                    total_bytes += copies * sum(size_of(event.value) for rows, _ in exported for _, event in rows)
         return 1000 * total_bytes / sim.settings.fill_bytes_per_s
 
     def _is_fully_replicated(self) -> bool:

@@ -13,6 +13,7 @@ from zkv.core.protocol import wire
 from zkv.core.quotas import NO_POLICY, Policy
 from zkv.sim.processes import ManagerProcess, NodeProcess, SimulatedProcess
 from zkv.sim.quotas.step_checks import QuotaChecker, sizes_in
+from zkv.sim.recorder import Recorder
 from zkv.sim.variants.operated_cluster import OperatedCluster
 
 CONFIRMED: Final = "policies confirmed"
@@ -22,8 +23,23 @@ SPREAD: Final = "large or busy shards moved"
 REFUSED: Final = "writes refused for a quota"
 
 
+class QuotaRecorder(Recorder):
+    """A recorder that also checks the refusals for lack of room."""
+
+    def _record_result(self, operation: Operation, op: int, operand: int | None, status: int, value: Any) -> None:
+        super()._record_result(operation, op, operand, status, value)
+        if status == wire.NO_ROOM and op == operations.DELETE:
+            raise Violation("wrong-refusal", f"a delete was refused for lack of room: {operation}")
+        if status == wire.NO_ROOM and value and isinstance(value[-1], str):
+            self._sim.counters[REFUSED] += 1
+            if value[-1] != owner_of(operation.key):
+                raise Violation("wrong-refusal", f"a write was refused for the quota of {value[-1]}: {operation}")
+
+
 class QuotaCluster(OperatedCluster):
     """A cluster with quotas."""
+
+    recorder_class = QuotaRecorder
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.keeps_policies = True
@@ -49,7 +65,8 @@ class QuotaCluster(OperatedCluster):
             def has_change(node: NodeProcess) -> bool:
                 return bool(node.core.state.quotas.table.version == progress["version"])
 
-            self._confirmed[name], self._confirmed_version = policy, progress["version"]
+            self._confirmed[name] = policy
+            self._confirmed_version = progress["version"]
             absent = [node for node in self.nodes.values() if not has_change(node)]
             self._uninformed[name] = {node for node in absent if node.name in progress["silent"] or not is_member(node)}
             self.record_witnesses("policies", has_change)
@@ -102,9 +119,11 @@ class QuotaCluster(OperatedCluster):
         self.counters[SPREAD] += move is None and process.core.state.balancing.outliers.move is not None
         after = process.core.state.policies
         self.counters[RECOVERED] += not was_decided and after.table.digest != digest
-        is_newly_decided = after.is_decided and process.core.map.version and (after is not before or not was_decided)
+        is_decided = after.is_decided and process.core.map.version
+        is_newly_decided = is_decided and (after is not before or not was_decided)
         if is_newly_decided and process is self.manager and process.alive:
-            self.keeps_policies &= not self.may_have_lost_change("policies", process)
+            if self.may_have_lost_change("policies", process):
+                self.keeps_policies = False
             self.check_policies()
 
     def check_policies(self) -> None:
@@ -114,12 +133,3 @@ class QuotaCluster(OperatedCluster):
             found = policies.get(name, NO_POLICY)
             if found not in self._expected_policies(name):
                 raise Violation("lost-policy", f"{name} has {found}, but {self._confirmed.get(name)} was confirmed")
-
-    def _record_result(self, operation: Operation, op: int, operand: int | None, status: int, value: Any) -> None:
-        super()._record_result(operation, op, operand, status, value)
-        if status == wire.NO_ROOM and op == operations.DELETE:
-            raise Violation("wrong-refusal", f"a delete was refused for lack of room: {operation}")
-        if status == wire.NO_ROOM and value and isinstance(value[-1], str):
-            self.counters[REFUSED] += 1
-            if value[-1] != owner_of(operation.key):
-                raise Violation("wrong-refusal", f"a write was refused for the quota of {value[-1]}: {operation}")
