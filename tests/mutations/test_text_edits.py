@@ -5,7 +5,7 @@ from unittest.mock import Mock
 from zkv.sim.mutations.blind_catalog import MUTATIONS
 from zkv.sim.mutations.patch import Patch
 
-MOST_TEXT_EDITS = 172
+MOST_TEXT_EDITS = 47
 """Lower this when you convert a mutation."""
 
 
