@@ -204,7 +204,7 @@ class Session:
         """Execute one plan outside a transaction, and return its reply."""
         if type(plan) is KeyCommand or type(plan) is KeyCommands:
             return await self.database.execute(plan)
-        if type(plan) is TransactionCommand and plan.alone:  # outside an EXEC, that replaces its transaction
+        if type(plan) is TransactionCommand and plan.alone:  # `alone` runs in place of its transaction
             return await self.database.execute(plan)
         if type(plan) is not Action and type(plan) is not TransactionCommand:
             return plan  # it is the reply itself
@@ -213,6 +213,7 @@ class Session:
                 return await plan.run()
             assert self.account is not None
             execute = partial(self.database.execute_atomically, [plan], on_run=self.postponed.clear)
+            # Each wrapper may repeat it: without quick runs of scripts, or, if too large, publishing after the commit.
             (reply,), _ = await self.postponed.commit(self.account, lambda: self.quick_runs.commit(execute))
             return reply
         except CommandError as error:
@@ -220,7 +221,7 @@ class Session:
         except ZkvError as error:
             return reply_to(error)
         finally:
-            self.may_publish = False
+            self.may_publish = False  # the right can be revoked, so the next command checks it again
 
     def _answer(self, *replies: Reply) -> None:
         """Send and count the replies to the oldest unanswered requests, which share the time since the last reply."""

@@ -54,7 +54,7 @@ def run_function(
     def body(footprint: Footprint, attempt: TransactionAttempt) -> Generator[Step, Any, Any]:
         tx = front_end(client, coordinator, footprint, attempt)
         enclosing = _ENCLOSING.get()
-        function.begin_run()
+        function.begin_run()  # rewinds the files among the arguments, and watches the iterators
         try:
             _ENCLOSING.set((*enclosing, tx))
             result = yield Invoke(lambda: _call(function, tx))
@@ -64,13 +64,13 @@ def run_function(
         finally:
             tx._is_open = False
             _ENCLOSING.set(enclosing)
-        function.end_run()
+        function.end_run()  # raises or warns if this run has missed items of an iterator
         return result
 
     coordinator.contender.function = function.code_id
     committed: Committed = yield from coordinator.run(body)
     function.release()
-    return original(committed.result)
+    return original(committed.result)  # the result may be the proxy of a watched iterator
 
 
 def _check_result(result: Any, tx: TransactionOperations) -> None:

@@ -491,10 +491,10 @@ def _write_of(stored: StoredKey, outcome: operations.Outcome) -> Op:
     if outcome.value is None:
         return Op(operations.DELETE, stored)
     if outcome.value is _UNFETCHED:
-        return Op(operations.TOUCH, stored, None, 0, outcome.expires_ms)
+        return Op(operations.TOUCH, stored, ttl_ms=outcome.expires_ms)
     if outcome.expires_ms == _KEPT_EXPIRY:
         return Op(operations.PUT_VALUE, stored, outcome.value)
-    return Op(operations.PUT, stored, outcome.value, 0, outcome.expires_ms)
+    return Op(operations.PUT, stored, outcome.value, ttl_ms=outcome.expires_ms)
 
 
 def _finish_one(reply: OpResult, shard_map: ShardMap) -> tuple[list[tuple[int, Any, int]], ShardMap]:

@@ -48,7 +48,7 @@ class Intake:
             wire.MAP_DELTA: self._on_map,
             wire.MAP_PULL: self._on_map_pull,
             wire.BEACON: self._on_beacon,
-            wire.REST: self._on_beacon,
+            wire.REST: self._on_beacon,  # replaces the manager's beacon in idle mode
         }
 
     def receive(self, source: Address, frame: bytes) -> None:

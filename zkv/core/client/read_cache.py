@@ -66,12 +66,13 @@ class ReadCache:
     def __init__(self, max_bytes: int = DEFAULT_CACHE_BYTES) -> None:
         self.max_bytes = max_bytes
         self.entries: OrderedDict[Key, CachedEntry] = OrderedDict()
-        """Oldest first. Read-only for other classes."""
+        """Oldest first; a hit does not reorder them. Read-only for other classes."""
         self.bytes = 0
         self.hits = 0
         self._leases: dict[tuple[int, str | None], Lease] = {}
         """By boot id and namespace."""
         self._is_discarded = False
+        """True from `discard` until `positions` drops the leases for the next request."""
         self._first_request = 0
         """The number of the first request that was sent after the last `discard`."""
 

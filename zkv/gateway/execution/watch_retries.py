@@ -85,7 +85,7 @@ class WatchRetries:
         granted = asyncio.Event()
         ticket.wake = granted.set
         try:
-            if not ticket.try_take((), keys):
+            if not ticket.try_take(reads=(), writes=keys):
                 with suppress(TimeoutError), self._waiting() as limit_s:
                     async with asyncio.timeout(limit_s):
                         await granted.wait()

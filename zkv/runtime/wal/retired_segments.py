@@ -30,7 +30,7 @@ class RetiredSegment(NamedTuple):
 
 
 class RetiredSegments:
-    """The retired segments of one WAL. The event loop adds them, and whichever thread has synced deletes them."""
+    """The retired segments of one WAL. The event loop adds them. It and the background thread delete them."""
 
     def __init__(self, directory: WalDirectory, extent: ExtentFile, lock: threading.Lock) -> None:
         """`lock` is that of the `NeededSegments`."""

@@ -47,7 +47,10 @@ class PendingWrites:
         self.key = key
         self.ops: list[Op] = []
         self.drafts: list[tuple[bytes, list[Any]]] = []
-        """The id and the rows of each draft of these writes at the primary, unless a run is using it."""
+        """The id and the rows of each draft of these writes at the primary, unless a run is using it.
+
+        A draft is the primary's cache of their evaluation (`zkv.core.node.execution.drafts`).
+        """
         self.version: int | None = None
         """After the commit, the version that the last write has reported."""
 

@@ -110,8 +110,8 @@ class Membership:
             group = member.group
             if group is None:
                 return None
-            self._contender.ticket.release()
-            if not shared.queues.any_busy(list(group.writes)):
+            self._contender.ticket.release()  # the next caller in line may now run, and join this group
+            if not shared.queues.any_busy(list(group.writes)):  # nobody is about to join
                 group.sealed.set()
             yield from member.ended.wait(lambda: member.overdue_ms)
             if member.replies is None and not groups.leave(member):

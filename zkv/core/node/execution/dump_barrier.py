@@ -269,7 +269,7 @@ class DumpBarrier:
         mode_bits = wire.FOR_DUMP | ((1 << wire.SCAN_MODE_BITS) - 1)
         for shard, prefix, scan_id in zip(request.shards, request.keys, request.values or (), strict=True):
             if prefix or scan_id & mode_bits != wire.SCAN_FROZEN:
-                continue  # such a dump scans all keys, frozen and without `FOR_DUMP`
+                continue  # not an older release's dump, which scans all keys, frozen and without `FOR_DUMP`
             if self.state.map.shards[shard].primary != self.state.boot:
                 continue
             if self._needs_format_2(shard) or shard in store.locks.marks or request.client in self.unsafe_clients:

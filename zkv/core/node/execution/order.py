@@ -92,7 +92,10 @@ class RequestOrder:
         return [held.arrival for held in earlier if held.end_wait is None and self._conflicts(held, keys)]
 
     def end_earlier_waits(self, request: ClientRequest, keys: Collection[Key] | None) -> bool:
-        """End the waits for locks of the earlier writes to `keys`, or to any key. Return whether there were any."""
+        """Execute or refuse now this client's earlier writes to `keys` (None: any key) that wait for a lock.
+
+        Return whether there were any. Waiting behind them could deadlock, as `request` may be the lock holder's.
+        """
         earlier = [held for held in self._earlier(request) if held.end_wait is not None and not held.only_locks]
         used = set(keys) if earlier and keys is not None else None
         while earlier and not self._conflicts(earlier[-1], used):

@@ -188,6 +188,7 @@ def _admit_for_worker(quota: Quota, staging: Staging, growth: int, holder: bytes
 
 
 def _admit_to_quota(quota: Quota, growth: int, used: Used, holder: bytes | None) -> None:
+    """Raise `Failed` unless the quota admits `growth`. `holder` is the internal key of a transaction with locks."""
     if quota.has_room(growth, holder):
         return
     quota.evict_for([growth], used.spared, holder)
@@ -196,7 +197,7 @@ def _admit_to_quota(quota: Quota, growth: int, used: Used, holder: bytes | None)
         return
     if status == wire.BUSY and holder is not None:
         # Transactions that hold locks or reservations must not wait for each other, and none for itself.
-        if not quota.may_wait(growth, holder):
+        if not quota.may_wait(growth, holder):  # too many already compete for the last of the quota
             status = quota.refuse()
         elif quota.waits_for_reservations(growth, holder):
             raise Failed(wire.CONFLICT)

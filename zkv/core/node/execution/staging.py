@@ -405,7 +405,7 @@ class Staging:
             cursor = initial_claim(generation) if verb.kind == collections.QUEUE else 0
             collection = Collection(self.state, self._shard, Header(verb.kind, generation, 0, cursor), key)
             collection.is_new = True
-            collection.earlier = self._streams.get(key)
+            collection.earlier = self._streams.get(key)  # a stream that is created again continues its ids
             if verb.kind in inline.KINDS and features.INLINE_COLLECTIONS in self.state.used_features:
                 collection.is_inline = self.may_inline and not is_pubsub(key)  # the registry accounts for Pub/Sub data
         else:
@@ -414,7 +414,7 @@ class Staging:
         collection.fixed_ms = self.fixed_ms
         collection.take_spare_room = self._memory.take_spare_room
         collection.has_room_for_workers = self._memory.has_room_for_workers
-        collection.last_version = self._primary.bases[self._shard] | self._primary.counter
+        collection.last_version = self._primary.bases[self._shard] | self._primary.counter  # new claims exceed it
         return collection
 
     def _new_generation(self) -> int:

@@ -81,7 +81,7 @@ class StreamTrimmer:
         Each loses up to `PACE` entries for each that it has gained while it waited, and its share of a slice.
         """
         registry = self.state.storage.store.collections
-        waiting = registry.trims.locked
+        waiting = registry.trims.locked  # anchor -> the length at which a lock stopped its trimming
         if not (waiting and self.state.cluster_ms):
             return
         anchors = ((name, registry.live_anchor(shard, name)) for name in (*claim.writes, *claim.reads))

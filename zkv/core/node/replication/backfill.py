@@ -183,7 +183,7 @@ class Backfills:
         group = backfill.group
         acked = state.peers.stream_to(backfill.learner).acked
         complete = backfill.all_sent and group.shards <= backfill.sent and acked >= backfill.last_seq
-        if complete and not backfill.joined and self.has_grant(backfill):
+        if complete and not backfill.joined and self.has_grant(backfill):  # a lease grant from the learner
             backfill.joined = True
             self.primary.join(group, backfill.learner)
         if not backfill.joined or backfill.reported:

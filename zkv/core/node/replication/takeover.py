@@ -207,6 +207,7 @@ class Takeovers:
         own = self.state.storage.store.positions[tail.shard]
         if not tail.rows and tail.position > own:
             raise Malformed(f"invalid tail: no entries lead to position {tail.position}")
+        # A tail has only uncommitted entries. If ours lacks `own`, that is committed, so no replica can be behind.
         if tail.position < own and not any(
             row.version == own for row in self.state.storage.tails_of((tail.shard,))[tail.shard]
         ):

@@ -216,7 +216,7 @@ class Scans:
             copier = self.state.storage.store.copier
             return self.dumps.present(shard, copier.copy_of(self._protected.ephemeral_keys(shard)))
         if is_frozen and is_dump:
-            pinned = self.dumps.snapshot(client, shard, prefix)
+            pinned = self.dumps.snapshot(client, shard, prefix)  # the copy kept for this client's dump
             if pinned:
                 return pinned
         if is_frozen:
@@ -225,7 +225,7 @@ class Scans:
             copy = self._copy_keys(shard, prefix)
         if not copy:
             return None
-        return self.dumps.present(shard, copy)
+        return self.dumps.present(shard, copy)  # with the shard's present epoch and position
 
     def _copy_keys(self, shard: int, prefix: Key) -> TableCopy | None:
         """Begin a copy that has at least the keys with a prefix. Return None if too many copies are waiting."""

@@ -280,7 +280,7 @@ class Store(StoreContents):
             self.spilled_bytes -= spilled_bytes
             registry.record_spill(shard, anchor, -spilled_bytes)
         size = size_of_all_packed(entries)
-        if size is None:
+        if size is None:  # some are tuples, whose surplus over their spilled size no quota counts (SAFETY 60)
             size = size_of_all_stored(entries)
             registry.record_surplus(shard, anchor, -sum(map(surplus_of, entries)))
         size += _KEY_OVERHEAD_BYTES * len(keys) + sum(map(len, keys))
@@ -558,6 +558,7 @@ class Store(StoreContents):
     def _insert(
         self, shard: int, keys: Sequence[Any], values: Sequence[Any], entries: Sequence[StoredEntry]
     ) -> list[bool]:
+        """Do what `insert_new` does, for packed entries. The rows that yield False are left to the caller."""
         if len(set(keys)) < len(keys):
             return [False] * len(keys)
         are_new = list(map(not_, map(self.tables[shard].get, keys)))
