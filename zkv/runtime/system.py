@@ -124,6 +124,22 @@ def anonymous_file() -> IO[bytes]:
     return tempfile.TemporaryFile()
 
 
+def open_unnamed(directory: Path) -> IO[bytes]:
+    """Return a new file without a name. Unlike a `TemporaryFile`, it can get one later on most Linux file systems."""
+    if hasattr(os, "O_TMPFILE"):
+        with suppress(OSError):
+            return open(os.open(directory, os.O_TMPFILE | os.O_RDWR, 0o600), "r+b", buffering=0)
+    import tempfile
+
+    return tempfile.TemporaryFile(buffering=0, dir=directory)
+
+
+def give_name(file: IO[bytes], path: Path) -> None:
+    """Link a result of `open_unnamed` to a path. Raises OSError."""
+    # The absolute source makes the kernel ignore `src_dir_fd`. Without it, Python would not follow the link in /proc.
+    os.link(path_of_descriptor(file.fileno()), path, src_dir_fd=file.fileno())
+
+
 @contextmanager
 def private_file(content: bytes) -> Iterator[str]:
     """Yield the path of a temporary file that only this user can read. It is in memory if the system allows that."""

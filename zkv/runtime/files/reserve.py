@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import errno
 import os
-import tempfile
 import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, Final
 
 from zkv.core.disk_room import LEAVE_FREE
-from zkv.runtime.system import allocate
+from zkv.runtime.system import allocate, give_name, open_unnamed
 
 NO_SPACE: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
 UNIT_BYTES: Final = 64 * 1024
@@ -58,7 +57,7 @@ class Reserve:
             self.is_refused = False
             return
         with self._lock, suppress(OSError):
-            self._file = self._file or _open_unnamed(self._directory)
+            self._file = self._file or open_unnamed(self._directory)
             fd = self._file.fileno()
             is_refused = False
             units = min(size - self.bytes, free_bytes(fd) - leave_bytes) // UNIT_BYTES
@@ -102,7 +101,7 @@ class Reserve:
         if self._file is None or not size:
             return
         try:
-            _give_name(self._file, self._directory / name)
+            give_name(self._file, self._directory / name)
         except OSError:  # the space must be allocated again, and another process may take it first
             self.close()
             with suppress(OSError), open(self._directory / name, "wb") as file:
@@ -123,20 +122,6 @@ def release_kept_space(directory: Path) -> None:
     for name in KEPT_FILES:
         with suppress(OSError):
             (directory / name).unlink()
-
-
-def _open_unnamed(directory: Path) -> IO[bytes]:
-    """Return a new file without a name. Unlike a `TemporaryFile`, it can get one later on most Linux file systems."""
-    if hasattr(os, "O_TMPFILE"):
-        with suppress(OSError):
-            return open(os.open(directory, os.O_TMPFILE | os.O_RDWR, 0o600), "r+b", buffering=0)
-    return tempfile.TemporaryFile(buffering=0, dir=directory)
-
-
-def _give_name(file: IO[bytes], path: Path) -> None:
-    """Link a result of `_open_unnamed` to a path. Raises OSError."""
-    # The absolute source makes the kernel ignore `src_dir_fd`. Without it, Python would not follow the link in /proc.
-    os.link(f"/proc/self/fd/{file.fileno()}", path, src_dir_fd=file.fileno())
 
 
 def _round_up(size: int) -> int:
