@@ -316,7 +316,8 @@ class _Async(_Load):
             kind = GET if next(choices.reads) else PUT
             try:
                 if kind is GET:
-                    tally.missed += await kv.get(next(choices.keys)) is None
+                    if await kv.get(next(choices.keys)) is None:
+                        tally.missed += 1
                 else:
                     await kv.put(next(choices.keys), next(choices.values))
             except ZkvError as error:
