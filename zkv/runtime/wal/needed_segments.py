@@ -70,10 +70,11 @@ class NeededSegments:
     def abandon_active(self) -> None:
         """Finish the active segment of a failed WAL without a sync, and skip all later files. Raises OSError."""
         with self.lock:
+            numbers = layout.segment_files(self._directory)  # before any change, since the caller retries if it fails
             if self.fd >= 0:
                 self.finished.append((self.active, self.active_bytes))
             close_all(self.fd, *self.unsynced)
-            for number in layout.segment_files(self._directory):
+            for number in numbers:
                 if number > self.active:
                     self.finished.append((number, 0))
                     self.active = number
