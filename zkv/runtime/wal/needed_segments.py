@@ -70,16 +70,16 @@ class NeededSegments:
     def abandon_active(self) -> None:
         """Finish the active segment of a failed WAL without a sync, and skip all later files. Raises OSError."""
         with self.lock:
-            numbers = layout.segment_files(self._directory)  # before any change, since the caller retries if it fails
             if self.fd >= 0:
                 self.finished.append((self.active, self.active_bytes))
             close_all(self.fd, *self.unsynced)
-            for number in numbers:
+            # If the listing fails, a retry must not close these numbers again: they may belong to other files by then.
+            self.fd = -1
+            self.unsynced = []
+            for number in layout.segment_files(self._directory):
                 if number > self.active:
                     self.finished.append((number, 0))
                     self.active = number
-            self.fd = -1
-            self.unsynced = []
             # Record the predecessor's size as 0, which no segment has. A copy that lacks the marker `incomplete` is
             # then not mistaken for a complete WAL either.
             self.active_bytes = 0
