@@ -91,6 +91,7 @@ def has_unknown_writes(old: ShardMap, new: ShardMap, copy: CopyReport) -> bool:
     """Return whether a stale copy may have writes that were made under an entry which `new` abandons (SAFETY 67)."""
     if new.descends_from(copy.changed) or not old.descends_from(copy.changed) or not copy.position:
         return False
+    # It was written in the abandoned entry's epoch, or may have been written under an earlier abandoned entry.
     return wire.epoch_of(copy.position) >= copy.epoch or not new.descends_from(old.version_before(copy.changed))
 
 

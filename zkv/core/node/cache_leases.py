@@ -65,6 +65,7 @@ class RecallLog:
 
     def lease_after(self, since: int, duration_ms: float) -> NodeLease:
         """Return a node lease with the recalls that a client at position `since` has missed."""
+        # The client has missed nothing, or the log does not reach back to it and it starts a new lease (SAFETY 64).
         if not self.floor <= since < self.position:
             return new_tuple(NodeLease, (duration_ms, self.position, self.position, ()))
         missed = takewhile(lambda entry: entry[0] > since, reversed(self.entries))
@@ -108,6 +109,7 @@ class CacheLeases:
         if not (log and log.recalled_ms):
             return full_ms
         primaries = 1 if is_one_shard(namespace) else len(context.map.members)
+        # `recalled_ms` now covers the last second. All primaries of the namespace share `LEASES_PER_S`.
         share = min(1.0, LEASES_PER_S / (len(log.recalled_ms) * primaries))
         return share * full_ms if share * NODE_LEASE_MS >= MIN_LEASE_MS else 0.0
 
@@ -195,10 +197,11 @@ class CacheLeases:
             if self.held[key] > now_ms:
                 log = self.logs[owner_of(key)]
                 self._log(log, key)
+                # A client needs both leases to serve the key, so the write waits for the one that ends first.
                 self._mark(key, min(self.held.pop(key), log.granted_until_ms))
                 used[log] = None
             else:
-                self._remove(self.held, key)
+                self._remove(self.held, key)  # its key leases have ended, so nothing needs to be recalled
         for log in used:
             log.recalled_ms.append(now_ms)
         waiting = keys if self._former else filter(self._recalled.__contains__, keys)

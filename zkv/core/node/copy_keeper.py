@@ -75,13 +75,14 @@ class CopyKeeper:
             self._settled_ms.pop(shard, None)
             self._logged_ms.pop(shard, None)
             if after.created_epoch > before.epoch or (state.boot in after.learners and not self._sees_backfills_end):
+                # The shard was reset, or a backfill begins whose end this node would not see.
                 state.storage.drop_stale(shard)
             elif state.boot in after.replicas:
                 stale.sealed.pop(shard, None)
-                if shard in stale.copies and shard not in stale.loading:
+                if shard in stale.copies and shard not in stale.loading:  # the map makes the stale copy a replica
                     adopted.add(shard)
             elif shard in stale.copies:
-                stale.loading.discard(shard)
+                stale.loading.discard(shard)  # if it was adopted, the map no longer counts on it
             else:
                 report = self._describe(old, shard)
                 if report and self.must_keep(shard, before, after):
@@ -123,7 +124,7 @@ class CopyKeeper:
         own = boots.intersection(entry.replicas)
         if own:
             holder = min(own)
-        elif shard in self._stale.sealed:
+        elif shard in self._stale.sealed:  # a learner that has the last chunk of its backfill
             holder = entry.primary
         else:
             return None
@@ -200,7 +201,7 @@ class CopyKeeper:
         self._loader = self._loader or self.wal.load_from_memory()
         if self._loader is None:
             return self._review_ms if self.manager_link.is_idle else inf
-        if next(self._loader, True):
+        if next(self._loader, True):  # it yields None until it has finished
             self._loader = None
         return state.now_ms
 

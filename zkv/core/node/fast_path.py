@@ -103,6 +103,7 @@ class FastPath:
         self.expiration = expiration
         self.manager_link = manager_link
         self._sampler = self.state.stats.traffic.singles
+        """Samples single operations for the statistics of traffic."""
         settings = self.state.settings
         self._max_frame_bytes = min(wire.SMALL_BYTES, settings.value_limit_bytes)
         """Largest frame that may use the fast path. No value in such a frame can exceed the value limit."""
@@ -174,10 +175,10 @@ class FastPath:
         # The sender must be a client that may use the key. Only the step of a transaction names an internal key.
         if type(key) is bytes and key.startswith(INTERNAL_PREFIXES) and op not in STEPS:
             return False
-        if client == SYSTEM or client in state.map.members:
+        if client == SYSTEM or client in state.map.members:  # no client may use these ids
             return False
         if isinstance(source, ClientRoute):
-            client = self.guard.admit_single(source, client, op, key)
+            client = self.guard.admit_single(source, client, op, key)  # the id by which this node knows the client
             if not client:  # the user may lack the right (SAFETY 56)
                 return False
 
@@ -235,7 +236,7 @@ class FastPath:
         if version_of(entry) > primary.bases[shard] + group.committed:  # not committed yet (SAFETY 8)
             return False
         body = single_get_body(request, entry, state.now_ms)
-        if body is None:
+        if body is None:  # the value is large, or on disk
             return False
         state.outbox.send_packed(source, wire.REPLY, body)
         state.stats.latency.replied.append((GET, 1, key, state.now_ms, state.now_ms, None, source))
@@ -268,7 +269,7 @@ class FastPath:
         if store.spilled_bytes:  # a value may be on disk
             return False
 
-        claimed = client
+        claimed = client  # the id in the frame; `admit_single` turns it into the one that this node uses
         entries = []
         versions = []
         for shard, key in zip(shards, keys, strict=True):
@@ -294,7 +295,8 @@ class FastPath:
                 return False
             entries.append(entry)
             versions.append(version)
-        if self._order.by_client and self._order.holds_any(client, keys[0]):  # no key names a transaction
+        # It could overtake a write (SAFETY 24). One key suffices, as the answer differs only for a transaction's key.
+        if self._order.by_client and self._order.holds_any(client, keys[0]):
             return False
         if size_of_all_stored(entries) > wire.SMALL_BYTES:
             return False
@@ -324,11 +326,11 @@ class FastPath:
         if not grants.is_committed(shard, version):
             return False
         try:
-            (since,) = ONE_U64.unpack(operands)
+            (since,) = ONE_U64.unpack(operands)  # the client's position in the recall log (SAFETY 64)
         except wire.UNPARSABLE:
             return False
-        result = bare(value)
-        if grants.begin():
+        result = bare(value)  # without the members that the header of a small collection holds
+        if grants.begin():  # this node may grant leases now
             result = grants.lease(result, shard, key, entry, since, set())
         body = wire.pack((request, 1, int(state.now_ms), None, ONE_U64.pack(version), (result,)))
         if len(body) > wire.SMALL_BYTES:
@@ -373,12 +375,12 @@ class FastPath:
         collection.last_version = primary.bases[shard] | primary.counter
         try:
             result = wire.pack(FUNCTIONS[name](collection, *arguments))
-        except CallFailed:
+        except CallFailed:  # the general path evaluates the call again, and reports the failure
             return False
         is_long = len(result) > wire.SMALL_BYTES
         if collection.work_bytes > MAX_WORK_BYTES:
             return False
-        if is_long and self.fragments.is_backlogged(source, state.now_ms):
+        if is_long and self.fragments.is_backlogged(source, state.now_ms):  # too many replies are unread
             return False
         if is_long:  # the outbox knows how much a connection and a step may send
             reply = PendingReply(source, request, 1, (shard,), deadline_ms, writes=False)
@@ -434,7 +436,7 @@ class FastPath:
         session = storage.sessions.find(client)
         if session is None:  # the general path limits the creation of sessions
             return False
-        if (client, batch) in storage.sessions.refused_attempts:
+        if (client, batch) in storage.sessions.refused_attempts:  # this may be a duplicate of a refused attempt
             return False
         if batch in session.records:
             return False
@@ -459,7 +461,7 @@ class FastPath:
 
         results = None
         expires_ms = state.cluster_ms + ttl_ms if ttl_ms else 0  # 0 stands for never
-        if op != PUT:
+        if op != PUT:  # every other write depends on the stored entry
             old_version, old_value, old_expires_ms = unpack_entry(storage.store.tables[shards[0]].get(key, ABSENT))
             if old_value is SPILLED:
                 return False
@@ -479,9 +481,9 @@ class FastPath:
             WritesPart, (client, batch, watermark, None, shards, versions, keys, [value], results, expiries)
         )
         waits: dict[ReplicaGroup, int] = {}
-        updated = () if op in operations.REPLACING else keys
+        updated = () if op in operations.REPLACING else keys  # an open flush tells an update from a replacement
         primary.write(waits, part, updated=updated)
-        session.records[batch].attempt = 1
+        session.records[batch].attempt = 1  # a later copy of this frame is then a duplicate (SAFETY 25)
         if waits or op in operations.LONG_RESULTS:
             reply = PendingReply(source, request, 1, shards, deadline_ms, writes=True)
             reply.versions = versions
@@ -504,7 +506,7 @@ class FastPath:
             ttl_ms = ONE_U64.unpack(ttls)[0] if ttls else 0
         except wire.UNPARSABLE:
             return False
-        if self.fragments.is_backlogged(source, state.now_ms):
+        if self.fragments.is_backlogged(source, state.now_ms):  # too many replies are unread
             return False
         calls = [[new_tuple(Op, (COLLECTION, keys[0], call, 0, ttl_ms))]]
         if operands is not None:
@@ -545,7 +547,7 @@ class FastPath:
             return False
         if state.cache_leases.is_active and any(map(state.cache_leases.concerns, written_keys(request))):  # SAFETY 63
             return False
-        if self.fragments.is_backlogged(source, state.now_ms):
+        if self.fragments.is_backlogged(source, state.now_ms):  # too many replies are unread
             return False
         reply = PendingReply(source, number, 1, shards, deadline_ms, writes=True)
         reply.timing = op, logged_key(request), state.now_ms, b""
@@ -570,7 +572,7 @@ class FastPath:
             return False
         if stream.refused:  # the acknowledgement must report the refused shards (SAFETY 6)
             return False
-        if sender in self.backup.distrusted:
+        if sender in self.backup.distrusted:  # this node no longer replies to that primary
             return False
         if self.state.wal.disk.holds_commits:  # the WAL lacks records (SAFETY 34)
             return False
@@ -591,7 +593,7 @@ class FastPath:
         except wire.UNPARSABLE:
             return False
         stream = self.state.peers.outgoing.get(peer)
-        if stream is None or source != peer:
+        if stream is None or source != peer:  # a reply counts only on the connection to its sender (SAFETY 38)
             return False
         if type(received) is not int:
             return False

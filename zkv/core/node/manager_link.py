@@ -107,7 +107,7 @@ class ManagerLink:
         is_dead = member is not None and member.state == DEAD
         self._follow_membership(state, member, is_dead=is_dead)
         self._silence_ms = manager_silence_ms(state.settings)
-        is_lost = now_ms - self._beacon_ms > self._silence_ms
+        is_lost = now_ms - self._beacon_ms > self._silence_ms  # the manager has been silent for too long
         is_outside = not self._joined or member is None or is_dead
         needs_join = is_lost or is_outside or self._rejoin_due
         if needs_join and now_ms - self._join_ms >= JOIN_MS:
@@ -118,7 +118,7 @@ class ManagerLink:
             self.announcer.on_join_sent()
             if is_lost and self._joined:
                 self.subscription += 1
-                self._beacon_ms = now_ms - self._silence_ms / 2
+                self._beacon_ms = now_ms - self._silence_ms / 2  # if the silence lasts, repeat this after half the time
         next_join_ms = self._join_ms + JOIN_MS if is_outside else float("inf")
         if not self._joined:
             return next_join_ms

@@ -72,7 +72,7 @@ class MapInstaller:
             return
         if len(new.shards) != state.settings.shards:
             raise Malformed(f"invalid map: {len(new.shards)} shards, but the settings specify {state.settings.shards}")
-        objection = self._objection_to(new) if old.version else None
+        objection = self._objection_to(new) if old.version else None  # the version is 0 before the first map
         if objection:
             self.manager_link.trouble = f'{objection}: see "Diverged maps" in docs/operating/troubleshooting.md'
             return
@@ -92,7 +92,7 @@ class MapInstaller:
         state.set_map(new)
         state.peers.leases.set_duration(state.settings.lease_ms, new.version)
         if state.wal.exists:
-            if old.version and is_large(len(new.members), len(new.shards)) and delta:
+            if old.version and is_large(len(new.members), len(new.shards)) and delta:  # log only the change
                 state.wal.add(MapChanged(delta.to_wire()))
             else:
                 state.wal.add(MapInstalled(new.to_wire()))
@@ -113,6 +113,7 @@ class MapInstaller:
         old = self.state.map
         recovered = self.recovered
         if not new.follows(old):
+            # The copies whose writes must not be lost: those in sync, and those recovered ones that still count.
             complete = [shard for shard, entry in self.held.items() if self.boot in entry.replicas]
             store = self.state.storage.store
             complete += [
@@ -152,7 +153,7 @@ class MapInstaller:
         suspended: set[int] = set()
         demoted: set[int] = set()
         cleared = self.keeper.on_map(old, changed)  # an adopted copy replaces what an unfinished backfill has left
-        begun: list[tuple[int, bool]] = []
+        begun: list[tuple[int, bool]] = []  # (shard, whether it was active here in the previous epoch)
         for shard in changed:
             after = new.shards[shard]
             before = old.shards[shard] if old.shards else None
@@ -167,11 +168,12 @@ class MapInstaller:
                 state.storage.history.begin(shard, state.storage.incarnation_floor(shard))
             was_primary = before is not None and before.primary == boot and not before.withheld
             if after.primary == boot and not after.withheld:
-                suspended.add(shard)
+                suspended.add(shard)  # even a primary that stays must reconcile the new epoch (SAFETY 16)
                 if before is not None and was_primary and _is_next_epoch(before, after):  # the primary term continues
                     stays = self.takeovers.activated.get(shard) == before.epoch
                 else:
                     stays = False
+                    # Requests routed by older maps are refused (SAFETY 19).
                     self.primary.term_start[shard] = new.version
                     self.primary.open_flushes.close_shards([shard])
                 begun.append((shard, stays))

@@ -98,12 +98,12 @@ class MapSync:
         news = self._follower.read_update(source, header, frame, self.state.map, self.state.now_ms)
         if news is None:
             return
-        if news.map.timelines[-1] == self._closed_line and not is_managers:
+        if news.map.timelines[-1] == self._closed_line and not is_managers:  # see `close_line`
             self._follower.bypass()
             self._pull_map(MANAGER)
             return
         self._install(news.map, news.delta)
-        if self.state.map is news.map:
+        if self.state.map is news.map:  # otherwise the node has refused the map
             self._unstash()
             self._follower.on_installed(news)
             self._relay_map()
@@ -111,9 +111,9 @@ class MapSync:
     def on_map_pull(self, source: Address, header: wire.Header, frame: bytes) -> None:
         if not self.pull_limiter.take(source, self.state.now_ms):
             return
-        if source == MANAGER:
+        if source == MANAGER:  # a manager that asks for this node's map needs its settings too
             self.manager_link.send_join(self.state)
-        if read(MapPull, frame).waits and not isinstance(source, ClientRoute):
+        if read(MapPull, frame).waits and not isinstance(source, ClientRoute):  # it waits until there is a newer map
             self._follower.defer_pull(source, header)
             self._relay_map()
         else:

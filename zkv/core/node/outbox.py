@@ -66,7 +66,7 @@ class Outbox:
             self._refuse_direct(reply)  # without building the body
             return
         if self._reply_bytes > MAX_STEP_REPLY_BYTES and (reply.values or reply.entries):
-            reply.withhold()
+            reply.withhold()  # this step has sent enough, so the client must retry
         reply.truncate()
         body = reply.body(self._context.now_ms)
         if isinstance(reply.route, DirectRoute) and HEADER.size + len(body) > DIRECT_BYTES:
@@ -82,6 +82,7 @@ class Outbox:
             self._stats.latency.replied.append(replied)
 
     def _refuse_direct(self, reply: PendingReply) -> None:
+        """Tell the client that its reply is too long for a direct connection."""
         self.send(reply.route, Refused(reply.request, wire.TOO_LONG, "repeat the request on the DEALER"))
 
     def send_frame(self, to: Address, frame: bytes) -> None:

@@ -108,6 +108,7 @@ class ClientLoad:
     def interval_ms(self, took_ms: float, *, kinds: int = 1, writes: bool = False) -> float:
         """Return the time from the start of a slice that took `took_ms` to that of the next."""
         load = min(self.recent_requests / FULL_LOAD_REQUESTS, 1) if self.is_busy else 0
+        # Under full load, this leaves `MIN_SHARE` of the time to all `kinds` of work together.
         rest_ms = min(kinds * took_ms * load * (1 / MIN_SHARE - 1), MAX_REST_MS)
         if not rest_ms:
             return 0.0

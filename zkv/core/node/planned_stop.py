@@ -55,7 +55,7 @@ class PlannedStop:
         self._awaits_leader = awaits_leader
         if awaits_leader:
             self._until_ms += min(ELECTION_FACTOR * state.settings.dead_ms, ELECTION_LIMIT_MS)
-        if self.read_leases.early_ack_ms > -inf:
+        if self.read_leases.early_ack_ms > -inf:  # some client has asked for early acknowledgements
             self._acknowledged = {shard: state.storage.store.positions[shard] for shard in self.primary.term_start}
         state.timer.request()
 
@@ -88,7 +88,7 @@ class PlannedStop:
             return inf
         if state.now_ms >= self._send_ms:
             self._send_ms = state.now_ms + REPEAT_MS
-            if not self.has_unreplicated_writes():
+            if not self.has_unreplicated_writes():  # a handover could lose them (SAFETY 72)
                 self._acknowledged.clear()
                 state.outbox.send(MANAGER, Stop())
         return self._send_ms

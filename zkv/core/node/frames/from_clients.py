@@ -46,6 +46,7 @@ class ClientFrames:
     def _on_hello(self, source: Address, header: wire.Header, frame: bytes) -> None:
         """Reply to a client's HELLO with this node's clock, in which the client expresses deadlines (SAFETY 26)."""
         (sent,) = read(Hello, frame)
+        # A HELLO may also be a release, which lets the replicas forget results of the client's writes (SAFETY 24).
         watermark = released_watermark(sent)
         if watermark is not None and self.deduplicator.release(source, header.sender, watermark):
             self.idle_mode.on_client_activity()
@@ -58,7 +59,7 @@ class ClientFrames:
         """Reply with the statistics that are too large for heartbeats. This does not end idle mode."""
         state = self.state
         (census_age_ms,) = read(StatusPull, frame)
-        if self.map_sync.pull_limiter.take(source, state.now_ms):
+        if self.map_sync.pull_limiter.take(source, state.now_ms):  # a source that asks too often gets no reply
             behind = [
                 stream
                 for peer, stream in state.peers.outgoing.items()

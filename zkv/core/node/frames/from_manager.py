@@ -101,7 +101,7 @@ class ManagerFrames:
             return
         self.dispatcher.guard.keep_refusals()  # also for a user that is new to this node
         changed = own.merge(received)
-        if changed:
+        if changed:  # the users that have changed
             self.dispatcher.end_waits(changed)
         if own.table.digest != received.digest:
             self.state.outbox.send(MANAGER, Users(own.table.packed))
@@ -125,7 +125,7 @@ class ManagerFrames:
 
     def _on_beacon(self, source: Address, header: wire.Header, frame: bytes) -> None:
         beacon = read(Beacon, frame)
-        self.idle_mode.leave()
+        self.idle_mode.leave()  # the manager sends REST instead of beacons while the cluster is idle
         if beacon.users is not None:
             self.state.users.on_manager_digest(beacon.users, is_welcome=False)
         if self.manager_link.record_manager_frame(beacon.manager_boot, self.state.now_ms):
@@ -155,7 +155,7 @@ class ManagerFrames:
 
     def _on_manager_restart(self) -> None:
         """Repeat all reports, because a restarted manager may not know them."""
-        self.map_sync.close_line()
+        self.map_sync.close_line()  # maps of the previous manager are now accepted only from the new one
         self.state.outbox.set_manager(self.manager_link.manager_boot)
         self.takeovers.report_again()
         self.backfills.report_again()

@@ -82,6 +82,7 @@ class PeerFrames:
         self.lease_renewal.on_lease(source, header, read(Lease, frame), self.memory.spare_bytes_per_primary())
 
     def _on_cache_lease(self, source: Address, header: wire.Header, frame: bytes) -> None:
+        """Handle a request for a grant from a primary whose clients may cache its keys (SAFETY 65)."""
         self.state.peers.cache_notices.record_notice()
         self._on_lease(source, header, frame)
 
@@ -110,7 +111,7 @@ class PeerFrames:
         most_ms = 2.0 * self.state.settings.lease_ms  # at most `lease_ms`, apart from rounding
         if leases.duration_ms > most_ms and header.map_version != self.state.map.version:
             return  # the sender's map may have other timers
-        wire.real(leases.duration_ms, most_ms)
+        wire.real(leases.duration_ms, most_ms)  # raises `Malformed` if the lease is longer
         self.read_leases.on_grant(leases)
 
     def _on_read_recall(self, source: Address, header: wire.Header, frame: bytes) -> None:

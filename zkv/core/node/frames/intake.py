@@ -82,8 +82,8 @@ class Intake:
         counter = "forbidden frames" if isinstance(error, Forbidden) else "malformed frames"
         state.counters[counter] += 1
         state.stats.rejections.add(source, frame, state.now_ms)
-        if isinstance(source, bytes):
-            refusal = protocol_refusal(frame)
+        if isinstance(source, bytes):  # an incoming connection
+            refusal = protocol_refusal(frame)  # None unless the frame has another protocol version
             if refusal:
                 state.outbox.send_frame(source, refusal)
         with suppress(Malformed):
@@ -102,14 +102,14 @@ class Intake:
         return header._replace(sender=self.guard.client_id(source, header.sender))
 
     def _is_for_this_boot(self, header: wire.Header) -> bool:
-        return header.target in (0, self.state.boot)
+        return header.target in (0, self.state.boot)  # 0 addresses any boot
 
     def _check_addressee(self, source: Address, header: wire.Header) -> bool:
         """Return whether a frame is addressed to this boot in this cluster, and refuse it if not (SAFETY 2, 3)."""
         cluster = self.state.map.cluster
         if header.kind == wire.REFUSED:
             return self._is_for_this_boot(header)  # never refuse a REFUSED, or two nodes would loop forever
-        if header.cluster != cluster and header.cluster and cluster:
+        if header.cluster != cluster and header.cluster and cluster:  # 0 means that the cluster is not known yet
             if source in (MANAGER, PUBLISH):
                 self.on_foreign_manager(header)
                 return False

@@ -179,10 +179,11 @@ class FairQueue:
     def drain(self) -> Iterator[QueuedFrame]:
         """Yield frames until the step is out of time. Yield at least one, since receiving may have used the budget."""
         before_ms = self._clock()
+        # A backlog that the last step has left gets as much time as has gone to other work since then.
         self._ends_ms = max(self._ends_ms, before_ms + min(before_ms - self._backlog_ms, MAX_TURN_MS))
         while self._busy and not self.is_paused:
             lane = self._small if self.is_throttled else min(self._busy, key=_used_ms)
-            if not lane.queues:
+            if not lane.queues:  # the node is throttled, and no small request is queued
                 break
             yield self._pop(lane)
             now_ms = self._clock()

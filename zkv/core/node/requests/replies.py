@@ -101,7 +101,7 @@ class PendingReply:
         statuses = None if self.statuses is None else bytes(self.statuses)
         versions = self.versions
         values = self.values
-        if statuses is not None and wire.BUSY in statuses:
+        if statuses is not None and wire.BUSY in statuses:  # see `busy_ms` and `busy_cause`
             versions = [
                 self.busy_ms if status == wire.BUSY else version
                 for status, version in zip(statuses, versions, strict=True)
@@ -148,7 +148,7 @@ class PendingReply:
     def withhold(self) -> None:
         """Discard all results, so that the client has to retry."""
         count = len(self.versions)
-        status = wire.MAYBE if self.writes else wire.BUSY
+        status = wire.MAYBE if self.writes else wire.BUSY  # BUSY would claim that a write had no effect (SAFETY 25)
         self.statuses = bytearray((status,)) * count
         self.versions = [0] * count
         self.values = None
@@ -177,7 +177,7 @@ def single_get_body(request: int, entry: StoredEntry, now_ms: float) -> bytes | 
 
     It equals the result of `PendingReply.body`, but is faster to build.
     """
-    if type(entry) is bytes:
+    if type(entry) is bytes:  # a packed entry: its version and its value are copied without being decoded
         if entry[VALUE_OFFSET] == SPILLED_MARK:
             return None
         values = packed_for_client([entry]) if INLINE_MARK in entry else _ARRAY_OF_ONE + entry[VALUE_OFFSET:]

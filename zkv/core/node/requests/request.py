@@ -20,6 +20,7 @@ class ClientRequest(NamedTuple):
     attempt: int
     batch: int
     watermark: int
+    """The client's lowest open batch. No batch below it is executed (SAFETY 24)."""
     op: int | bytes
     """One operation code for the whole request, or one byte per operation."""
     ack: int
@@ -41,6 +42,7 @@ class ClientRequest(NamedTuple):
     may_wait: bool
     """Whether it may be deferred. A request that has been deferred, or has waited for a lock, may not."""
     may_wait_for_lock: bool
+    """Whether it may wait for a lock, the disk, caches or a dump. A request that has waited for a lock may not."""
     early_ack: bool = False
     """Whether the reply is sent before the request's own writes are committed (SAFETY 27)."""
     too_large: frozenset[int] = frozenset()

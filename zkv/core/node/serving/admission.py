@@ -156,6 +156,7 @@ class Admission:
             return False
         if len(primary.replies.waiting) >= REPLIES_LIMIT:  # too many replies wait for their commits
             return False
+        # A shard is below `min_in_sync`, the stream to some backup is full, or the versions have run out.
         if writes and (primary.is_under_replicated(shards) or primary.is_full):
             return False
         needs_clock = uses_clock or state.storage.store.expiry.count > 0  # see `_lacks_clock`
@@ -199,7 +200,7 @@ class Admission:
             chosen = self._select_executable(request, reply, record, admission)
         waits = execute(request, reply, chosen)
         if session is not None and admission == wire.OK:
-            session.record(request.batch).attempt = reply.attempt
+            session.record(request.batch).attempt = reply.attempt  # a later copy is then a duplicate (SAFETY 25)
         self.primary.reply_after_commit(reply, waits)
 
     def _select_executable(
@@ -215,7 +216,7 @@ class Admission:
         full = {peer for peer, stream in self.state.peers.outgoing.items() if stream.full}
         overtaken = self.deduplicator.find_overtaken(request, record, count)
         lacks_clock = self._lacks_clock(request)
-        if admission == wire.MAYBE and isinstance(request.op, bytes):
+        if admission == wire.MAYBE and isinstance(request.op, bytes):  # `op` is bytes if operations are mixed
             record = None  # a duplicate gets no results: returning only some would reorder the rest
         reached: dict[Any, int] = {}
         """Key -> the version that earlier operations of this request have reached."""
@@ -243,7 +244,7 @@ class Admission:
             if status == wire.OK:
                 chosen.append(position)
                 if isinstance(request.op, bytes):
-                    reached[request.keys[position]] = _NEWEST
+                    reached[request.keys[position]] = _NEWEST  # later failed conditions on this key are evaluated again
             else:
                 reply.set_status(position, status)
         return chosen
@@ -262,12 +263,12 @@ class Admission:
         group = self.primary.group_of[shard]
         if shard not in self.primary.active or group is None or not self.primary.is_covered(shard, group):
             return wire.NOT_READY
-        if routed_by < self.primary.term_start.get(shard, 0):
+        if routed_by < self.primary.term_start.get(shard, 0):  # the client's map predates this term (SAFETY 19)
             state.counters["old routes refused"] += 1
             return wire.OLD_ROUTE
         if writes and self.primary.is_out_of_versions:
             return wire.NOT_READY
-        if writes and self.primary.is_under_replicated((shard,)):
+        if writes and self.primary.is_under_replicated((shard,)):  # it is below `min_in_sync` (SAFETY 27)
             return wire.THIN
         if writes and state.wal.disk.refuses_writes:
             return wire.BUSY  # a retry that has only shards of this node gets the error
@@ -298,7 +299,7 @@ class Admission:
             elif session is not None and admission == wire.OK:
                 self._record_refused_attempt(session, request, reply)
         busy = []
-        if status == wire.NO_ROOM:
+        if status == wire.NO_ROOM:  # reads and deletes must not get this status, and are retried instead
             busy = [at for at in range(len(reply.shards)) if not _may_lack_room(request, at)]
         self.refuse(reply, status, busy=busy)
 
@@ -314,6 +315,7 @@ class Admission:
         if record is not None and record.of_shards(set(reply.shards)) is not None:
             self.refuse_attempt(request, reply, wire.MAYBE)
         elif not self.state.wal.disk.refuses_writes or _has_deletes(request) or self._expects_handover(reply):
+            # The client retries: compaction is making room, a delete must not get NO_ROOM, or a backup may take over.
             self.refuse_attempt(request, reply, wire.BUSY)
         else:
             details = limit_details(wire.NO_ROOM, self.memory)

@@ -89,7 +89,7 @@ class BulkPuts:
 
     def _waits(self, shards: Sequence[int], growth: Growth | None) -> bool:
         """Return whether a put must keep waiting. If not, the caller executes it."""
-        if self._taken_ms == self.state.now_ms:
+        if self._taken_ms == self.state.now_ms:  # this step has had its paced put, or is left to other frames
             return True
         if self._counter is None:
             # Frames have queued up behind the previous put and its deletes, so this step is left to them.
@@ -109,6 +109,7 @@ class BulkPuts:
         self.memory.skip_tick()
 
     def _evicts_for(self, growth: Growth) -> bool:
+        """Have the next ticks evict for a put if it lacks room. Return whether it should wait for that."""
         quota = self.memory.policies.quotas.get(growth.namespace)  # the quota may be removed during the wait
         if quota is not None and not quota.has_room(growth.quota_bytes):
             fits_node = self.memory.will_have_room(growth.memory_bytes, frozenset())

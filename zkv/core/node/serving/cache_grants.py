@@ -35,6 +35,7 @@ class CacheGrants:
         """
         if features.CACHED_READS not in self.state.used_features:
             return False
+        # The backups must know that clients cache, so that a new primary waits for their leases (SAFETY 65).
         notices = self.state.peers.cache_notices
         notices.keep_sending()
         return notices.is_confirmed(self.primary.covered_until_ms)
@@ -49,11 +50,11 @@ class CacheGrants:
         namespace = owner_of(key)
         _, value, expires_ms = entry
         key_lease_ms = self.key_lease_ms(expires_ms) if self._may_hold(shard, key, entry) else 0
-        wants_renewal = since and namespace not in renewed
+        wants_renewal = since and namespace not in renewed  # `since` is 0 if the client has no position yet
         if key_lease_ms <= 0 and not wants_renewal:
             return result
         node_lease_ms = leases.lease_ms(namespace)
-        if not node_lease_ms:
+        if not node_lease_ms:  # too many writes have recalled keys of this namespace lately
             return result
         is_held = key_lease_ms > 0 and leases.hold(
             namespace, key, key_lease_ms, state.storage.limit_bytes, is_shared=state.users.table.has_several

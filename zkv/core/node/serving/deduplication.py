@@ -76,6 +76,7 @@ class Deduplicator:
                 reply.busy_cause = cause
             else:
                 reply.busy_cause = TOO_MANY_WRITES
+            # The status becomes MAYBE if the refusal cannot be recorded, because a duplicate might then be executed.
             status = sessions.record_refusal(client, batch, reply.attempt, reply.deadline_ms)
         return session, status
 
@@ -95,6 +96,7 @@ class Deduplicator:
         return session, ""
 
     def _lacks_share(self, route: Address) -> bool:
+        """Return whether the connection's user has used up its share of the sessions (SAFETY 56)."""
         state = self.state
         return state.users.table.has_several and state.storage.sessions.lacks_share(
             user_of(route), state.settings.replicas
@@ -106,10 +108,11 @@ class Deduplicator:
         The session stays, so that its watermark refuses delayed duplicates. Return whether the release is new.
         """
         session = self.state.storage.sessions.find(client)
+        # There is nothing to forget, the release was passed on already, or the connection may not write.
         if session is None or watermark <= session.forwarded or isinstance(source, ReaderRoute):
             return False
         session.forwarded = watermark
-        part = NoOpResultsPart(client, 0, watermark, (), (), b"", (), ())
+        part = NoOpResultsPart(client, 0, watermark, (), (), b"", (), ())  # it carries only the watermark
         self.state.storage.release_results(part)
         # Any replica may still hold results that are forgotten here, because it sees only the watermarks of its shards.
         informed: set[int] = set()
@@ -149,7 +152,7 @@ class Deduplicator:
             if result is None and record.results_dropped and request.op_at(position) in operations.RETURNING:
                 reply.set_status(position, wire.OVERTAKEN)
             return True
-        stored_result = record.noop_results.get(index)
+        stored_result = record.noop_results.get(index)  # of a read or a failed condition
         if stored_result is None or _is_outdated(stored_result, after):
             return False
         assert reply.values is not None
@@ -180,6 +183,7 @@ class Deduplicator:
     def remember_failures(self, reply: PendingReply, request: ClientRequest, failed: Iterable[tuple[int, int]]) -> None:
         """Record the failed conditions, so that no later attempt executes those operations (SAFETY 24)."""
         state = self.state
+        # This stores no result. It creates the batch's record, unless the batch is below the watermark.
         state.storage.sessions.remember(request.client, request.batch, request.watermark, (), (), (), state.now_ms)
         session = state.storage.sessions.find(request.client)
         record = session.records.get(request.batch) if session else None
@@ -196,7 +200,7 @@ class Deduplicator:
         values = reply.values or ()
         statuses = reply.statuses or bytes(len(reply.shards))
         results = [None if statuses[at] else values[at] for at in overtaken]
-        if size_of_all(results) > OVERTAKEN_BYTES:
+        if size_of_all(results) > OVERTAKEN_BYTES:  # a retry then learns that these results are lost
             return
         part = NoOpResultsPart(
             request.client,

@@ -104,7 +104,7 @@ class DeferredRequests:
 
     def _serve_scan(self) -> None:
         load = self.state.client_load
-        load.is_overdue = self.state.now_ms >= self._scans[0].until_ms
+        load.is_overdue = self.state.now_ms >= self._scans[0].until_ms  # it then gets a full slice without a rest
         try:
             if load.is_overdue or self._pace.is_due:
                 self._release(self._scans.popleft())
@@ -167,6 +167,6 @@ class DeferredRequests:
             self._flusher = request.client
             self._flushed_ms = self.state.now_ms
             if not self._scans:  # a gateway's other deletes must not keep postponing a scan
-                self._pace.begin(writes=True)
+                self._pace.begin(writes=True)  # the deletes count as a slice of background work
         else:
             self.state.client_load.requests += 1

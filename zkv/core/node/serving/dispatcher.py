@@ -125,6 +125,7 @@ class Dispatcher:
                 return
             reply.is_undecided = reply.writes
             self._serve(handler, request, reply, busy_ms)
+            # A write that is still undecided is waiting somewhere, and its client must not overtake it (SAFETY 24).
             is_held = reply.is_undecided
             if is_held:
                 self.order.hold(arrival, request)
@@ -156,7 +157,7 @@ class Dispatcher:
             return None
 
     def _serve(self, handler: RequestHandler, request: ClientRequest, reply: PendingReply, busy_ms: int) -> None:
-        if request.may_wait and handler.ends_idle_mode(request):
+        if request.may_wait and handler.ends_idle_mode(request):  # a request that has waited is no new activity
             self._on_activity()
         if len(request.distinct_shards) < len(request.shards):
             reply.distinct_shards = request.distinct_shards
@@ -166,7 +167,7 @@ class Dispatcher:
         # The recall comes first, so that its wait runs during that for earlier writes.
         leases = self.state.cache_leases
         dumps = self.scans.dumps
-        free_ms = -inf
+        free_ms = -inf  # from when no client serves the written keys from its cache
         if leases.is_active and reply.writes:
             free_ms = self.recall(request)
         if request.client in self.order.by_client and self.admission.waits_for_earlier_writes(request, reply):
@@ -184,7 +185,7 @@ class Dispatcher:
         keys = written_keys(request)
         free_ms = leases.recall(keys)
         if free_ms > self.state.now_ms:
-            leases.keep_free(keys)
+            leases.keep_free(keys)  # no client may cache them again while the write waits (SAFETY 63)
         return free_ms
 
     def _deny(self, request: ClientRequest, reply: PendingReply, denied: Denied) -> None:
@@ -217,6 +218,7 @@ class Dispatcher:
         admission = self.admission
         if state.now_ms > reply.deadline_ms:
             state.counters["late requests"] += 1
+            # LATE says that the write had no effect, but an earlier copy of it may have been executed (SAFETY 25).
             is_duplicate = admission.deduplicator.is_duplicate
             is_unknown = reply.writes and is_duplicate(request.client, request.batch, request.attempt)
             admission.refuse(reply, wire.MAYBE if is_unknown else wire.LATE)

@@ -106,9 +106,9 @@ class Executor:
         shards = reply.shards
         waits: dict[ReplicaGroup, int] = {}
         meets_locks = state.storage.store.locks.may_block(request.distinct_shards, request.keys)
-        whole = len(chosen) == len(shards) and not meets_locks
+        whole = len(chosen) == len(shards) and not meets_locks  # bulk execution requires this
         if self.expiration.is_behind and not self.expiration.expire_on_access(shards, request.keys):
-            whole = False
+            whole = False  # an expired entry could not be deleted yet
         has_room = True
         if self.memory.is_active:
             self.memory.record_access(shards, request.keys)
@@ -117,13 +117,13 @@ class Executor:
             if not whole or self.memory.is_active:  # otherwise the tick that follows every write is soon enough
                 state.timer.request()
             self._execute_each(waits, reply, request, chosen, meets_locks=meets_locks)
-        if request.early_ack:
+        if request.early_ack:  # the reply waits only for the earlier state that it reveals (SAFETY 27)
             state.counters["early acknowledgements"] += 1
             for group, counter in waits.items():
                 group.early_acked = counter
             waits = {}
             self._depend_on_versions(waits, reply.shards, reply.seen.items())
-        elif self.primary.has_uncommitted:
+        elif self.primary.has_uncommitted:  # the reply waits for every version that it shows (SAFETY 8)
             shows_only_own_writes = whole and request.op in _PLAIN_WRITES and reply.statuses is None
             if not shows_only_own_writes:
                 self._depend_on_versions(waits, reply.shards, enumerate(reply.versions))
@@ -179,7 +179,7 @@ class Executor:
         puts = [at for at, op in enumerate(ops) if op == operations.PUT]
         if state.storage.store.spilled_bytes:
             for at in puts:
-                entries[at] = ABSENT
+                entries[at] = ABSENT  # a put does not need the old value, even if that is on disk
             _omit_spilled(reply)
         if not puts:
             return
@@ -201,9 +201,9 @@ class Executor:
         shards = reply.shards
         keys = request.keys
         entries = self.state.storage.store.entries(shards, keys)
-        if has_tombstone(entries) or len(set(keys)) < len(keys):
+        if has_tombstone(entries) or len(set(keys)) < len(keys):  # a missing key counts as a tombstone
             return False
-        if request.op != operations.DELETE:
+        if request.op != operations.DELETE:  # each operand is the required version, or the highest one to delete
             is_met = eq if request.op == operations.DELETE_IF_VERSION else le
             if not (request.operands and all(map(is_met, versions_of(entries), request.operands))):
                 return False
@@ -295,8 +295,9 @@ class Executor:
         arguments = value, operand, until_ms, state.settings.value_limit_bytes, state.cluster_ms
         outcome = operations.EVALUATIONS[op](*entry, wire.new_tuple(Arguments, arguments))
         if outcome.status == wire.UNMET and op in operations.DELETES and key not in effects.entries:
+            # A flush also deletes an entry that has only been updated since the flush began.
             outcome = self._delete_for_flush(op, shard, key, old_value, operand)
-        if op == operations.RENEW:
+        if op == operations.RENEW:  # it keeps an ephemeral key alive, which is protected from eviction
             self.memory.evictor.protected.record_renewal(shard, key, until_ms)
         if op not in operations.BLIND_WRITES:
             reply.seen[position] = version
@@ -325,11 +326,12 @@ class Executor:
         if op == operations.DELETE_IF_VERSION:
             # See `Registry.listed_versions`. No entry has ever had the version that is a generation.
             return operations.DELETED if is_header(value) and origin == operand else operations.UNMET
+        # `operand` is the shard's position when the flush began. Only a put gives a key a later origin.
         if origin <= operand:
             return operations.DELETED
-        if is_header(value) or flushes.is_open(shard, key, operand):
+        if is_header(value) or flushes.is_open(shard, key, operand):  # the origin is known, so the key is newer
             return operations.UNMET
-        return Outcome(wire.CONFLICT)
+        return Outcome(wire.CONFLICT)  # this primary cannot tell whether the key is newer, so the flush fails
 
     def _admit(
         self,
@@ -348,9 +350,11 @@ class Executor:
         quota = memory.policies.quota_of(key)
         if quota:
             in_quota = quota.growth(shard, key, old, new)
-            unapplied = effects.quota_growths.get(quota, 0)
+            unapplied = effects.quota_growths.get(quota, 0)  # by the earlier writes of this request
+            # The bookkeeping of workers may exceed the allowance of a full namespace that cannot evict (SAFETY 60).
             is_exempt = in_quota > 0 and quota.admit_for_worker(unapplied + in_quota, excess_of(key))
             if not quota.has_room(unapplied + in_quota):
+                # The quota must not evict for a write for which the node has no room (SAFETY 60).
                 refusal = memory.veto(quota, in_quota, growth, {key})
                 if refusal:
                     reply.busy_cause = WAITS_FOR_ROOM
@@ -361,6 +365,8 @@ class Executor:
                     reply.busy_cause = WAITS_FOR_QUOTA
                     return Outcome(refusal)
         if memory.limited:
+            # A full node that cannot evict still admits changes of TTLs and the bookkeeping of workers, up to its
+            # limit.
             excess = WHOLE_EXCESS if op == operations.TOUCH else excess_of(key)
             is_exempt = memory.may_use_last_tenth(effects.grown_bytes + growth, excess)
             if not is_exempt:

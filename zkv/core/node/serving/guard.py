@@ -33,7 +33,7 @@ class Guard:
 
     def client_id(self, route: ClientRoute, claimed: int) -> int:
         """Return the id under which a client has its session, waits and scans here."""
-        if route.user == SHARED:
+        if route.user == SHARED:  # the client has a secret that belongs to no user
             return claimed
         rights = self.state.users.rights.get(route.user)
         return rights.client_id(claimed) if rights else client_id_of(route.user, claimed)
@@ -41,16 +41,16 @@ class Guard:
     def admit_single(self, route: ClientRoute, claimed: int, op: int, key: str | bytes) -> int:
         """Return the `client_id` if one operation may be executed, or else 0. A step must still pass `confine`."""
         users = self.state.users
-        if not users.is_current:
+        if not users.is_current:  # the manager's table of users has not arrived yet (SAFETY 57)
             return 0
         if route.user == SHARED:
-            if not users.table.shared_secrets:
+            if not users.table.shared_secrets:  # only users are accepted
                 return 0
             if op in operations.WRITES and isinstance(route, ReaderRoute):
                 return 0
             return claimed
         rights = users.rights.get(route.user)
-        if rights is None:
+        if rights is None:  # the user is unknown, or has been removed
             return 0
         if op in needs.ON_ONE_KEY:
             if not rights.covers(key, op in operations.WRITES):
@@ -85,7 +85,7 @@ class Guard:
         stats.rejections.counts[kind] += 1
         reason = None if type(denied) is LockDenied else str(denied)
         stats.refusals.add(route.name or SHARED_NAME, reason)
-        if request.writes:
+        if request.writes:  # see `keep_refusals`
             latest_ms = self.state.now_ms + 2 * self.state.settings.timeout_limit_ms
             self._refused_writes.append((request.client, request.batch, request.attempt, min(deadline_ms, latest_ms)))
 

@@ -33,6 +33,7 @@ def make_room(memory: MemoryLimit, request: ClientRequest, chosen: Sequence[int]
     if request.values is None and request.expiries is None:  # it brings nothing to store
         return True
     overhead = MAX_ENTRY_OVERHEAD * len(keys)
+    # An upper bound on the growth lets most requests skip the evaluation below.
     bound = size_of_all(request.values or ()) + size_of_all(keys) + overhead
     quotas = policies.by_quota(keys, chosen) if policies.quotas else {}
     full = [quota for quota in quotas if not quota.has_room(bound + overhead)]
@@ -45,12 +46,13 @@ def make_room(memory: MemoryLimit, request: ClientRequest, chosen: Sequence[int]
     growths = {} if fits_node else {at: memory.growth(*write) for at, write in writes.items()}
     for quota in full:
         in_quota = {at: quota.growth(*writes[at]) for at in quotas[quota] if at in writes}
+        # The quota evicts only for the writes for which the node will have room too.
         possible = [
             size for at, size in in_quota.items() if fits_node or memory.will_have_room(growths[at], {keys[at]})
         ]
         quota.evict_for(possible, spared)
         for at in _without_room(quota, in_quota):
-            del writes[at]
+            del writes[at]  # it will not be executed now, so the node must not evict for it
     if not fits_node:
         needed = [growths[at] for at in writes if growths[at] > 0]
         memory.evict_for(needed, spared)

@@ -103,8 +103,8 @@ class Scans:
         retry_page = Page([], next=cursor)
         name = (client, scan_id, shard)
         is_dump = scan_id & wire.FOR_DUMP
-        scan = self._take(name, prefix, cursor)
-        if budget.bytes <= 0 or left <= 0:
+        scan = self._take(name, prefix, cursor)  # the scan stays open only if it is put back below
+        if budget.bytes <= 0 or left <= 0:  # the reply is full, or this step has examined enough keys
             if scan is None:
                 return 0, retry_page
             scan.used_ms = state.now_ms
@@ -138,19 +138,20 @@ class Scans:
                 self.dumps.drop_copy(client, shard)
                 return 0, retry_page
             values = state.storage.overflow.load_values(entries)
-            if values is None:
+            if values is None:  # some are still being read from disk
                 self._scans[name] = scan
                 return position, retry_page
         if scan.lists_members and not is_dump and count_inline_members(entries):
+            # A dump of an older release has met an inline collection. `ScanHandler` refuses its next request.
             self.dumps.unsafe_clients.append(client)
             return 0, retry_page
         result = self._with_collections(scan, shard, page_of(keys, values, after), entries)
         if is_dump:
-            result = result._replace(count=scan.mark)
+            result = result._replace(count=scan.mark)  # a dump compares the shard's mark (SAFETY 49)
         elif scan.mode == wire.SCAN_KEYS and scan_id & wire.WITH_VERSIONS:
             result = with_versions(result, self.state.storage.store.collections.listed_versions(shard, keys, entries))
         budget.bytes -= size_of_all(result.keys or ()) + size_of_all(result.values or ())
-        if result.next is not None:
+        if result.next is not None:  # this is not the last page
             self._scans[name] = scan
         return position, result
 

@@ -144,6 +144,7 @@ class ShardScan:
         self._counted = 0
 
     def __del__(self) -> None:
+        """Leave the scan's lists to the store's chores, because freeing them at once could make a step too long."""
         self._chores.free_all([self._rows, *self._parts.values()])
         self._members.forget(self._chores)
 
@@ -158,9 +159,9 @@ class ShardScan:
 
     def sort(self, table: TableView, cluster_ms: int, max_cost: int) -> int:
         """Distribute more keys into their parts, and return the `cost_of` that. It is less than twice `max_cost`."""
-        if not self._copy.is_complete:
+        if not self._copy.is_complete:  # a chore is still copying the keys
             return 0
-        if self._unlearned is not None:
+        if self._unlearned is not None:  # first find the collections whose members the scan returns
             items = list(islice(self._unlearned, LEARNED_PER_SORTED * max_cost))
             self._members.learn(items)
             if len(items) == LEARNED_PER_SORTED * max_cost:
@@ -179,7 +180,7 @@ class ShardScan:
                 else:
                     self._distribute(list(zip(map(scan_hash_of, keys), keys, repeat(None))))
                 cost += cost_of(len(chunk), len(keys))
-            if len(chunk) < max_cost:
+            if len(chunk) < max_cost:  # that was the last chunk
                 self._unsorted = None
                 self._rows.sort(key=_row_hash)
                 self._members.forget(self._chores)
@@ -193,10 +194,10 @@ class ShardScan:
     def _is_selected(self, key: Key) -> bool:
         """Return whether a frozen scan returns a key of its snapshot."""
         if type(key) is bytes and is_internal(key):
-            return key in self._members
+            return key in self._members  # of the internal keys, only the members of selected collections
         if self._selects is not None and not self._selects(key):
             return False
-        return type(key) is str or not is_subscribers(key)
+        return type(key) is str or not is_subscribers(key)  # a gateway's counts of subscribers are left out
 
     def _distribute(self, rows: list[Ranked]) -> None:
         parts = self._parts
@@ -222,7 +223,7 @@ class ShardScan:
     def page(
         self, table: TableView, cursor: int, cluster_ms: int, max_bytes: int, max_keys: int = SORTED_AT_ONCE
     ) -> tuple[list[Key], list[StoredEntry], int | None, int]:
-        """Return the page that starts at `cursor` as (keys, entries, next cursor, number of keys examined)."""
+        """Return the page at `cursor` as (keys, entries, next cursor or None at the end, number of keys examined)."""
         keys: list[Key] = []
         entries: list[StoredEntry] = []
         size = examined = 0
@@ -255,7 +256,7 @@ class ShardScan:
     def _look_up(self, table: TableView, rows: list[Ranked], cluster_ms: int) -> tuple[Sequence[Key], Sequence[Any]]:
         """Return the keys of those rows that exist, and their entries."""
         _, keys, frozen = zip(*rows, strict=True)
-        if frozen[0] is not None:
+        if frozen[0] is not None:  # the rows of a frozen scan hold their entries
             return keys, frozen
         entries = list(map(table.get, keys))
         exist = are_live(entries, cluster_ms)
@@ -319,7 +320,7 @@ class UnsortedScan(ShardScan):
             first += count
             cost += more_cost
             max_bytes -= size
-            if not self._copy.columns(first, 1)[0]:
+            if not self._copy.columns(first, 1)[0]:  # the copy has no further key
                 return keys, entries, None, cost
             if max_bytes <= 0 or 2 * len(keys) > min(PAGE_KEYS, max_keys):  # the next chunk would be small
                 is_full = True

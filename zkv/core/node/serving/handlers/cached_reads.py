@@ -44,10 +44,10 @@ class CachedReadHandler(KeyHandler):
 
     def _add_leases(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> None:
         assert request.operands is not None
-        reply.truncate()
+        reply.truncate()  # first, so that a value that does not fit into the reply gets no lease
         stored = reply.entries or self.state.storage.store.entries(request.shards, request.keys)
         entries = list(map(unpack_entry, stored))
-        if reply.entries is not None:
+        if reply.entries is not None:  # a lease wraps a value, so the stored bytes cannot be copied into the reply
             reply.values = [*all_bare([value for _, value, _ in entries])]
             reply.entries = None
         _, results = reply.columns()
@@ -58,5 +58,5 @@ class CachedReadHandler(KeyHandler):
             if statuses is None or not statuses[at]:
                 shard = request.shards[at]
                 key = request.keys[at]
-                since = request.operands[at]
+                since = request.operands[at]  # the client's position in the recall log (SAFETY 64)
                 results[at] = lease(results[at], shard, key, entries[at], since, renewed)

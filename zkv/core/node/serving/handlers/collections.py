@@ -39,7 +39,7 @@ class CollectionHandler(PrimaryHandler):
         validation.check_values(request)
         cluster_ms = self.state.cluster_ms
         ttls: Iterable[int] = repeat(0)  # 0 stands for no expiry
-        if request.expiries is not None:
+        if request.expiries is not None:  # the calls take TTLs, which the dispatcher has turned into expiries
             ttls = [max(expires_ms - cluster_ms, 1) if expires_ms else 0 for expires_ms in request.expiries]
         values: list[Any] = list(
             map(partial(read_collection_ops, request.op), request.keys, request.values or (), ttls)

@@ -53,7 +53,7 @@ class KeyHandler(PrimaryHandler):
             return
         if admission.waits_for_lock(request, reply, self.find_blocker):
             return
-        ack = request.ack or self._default_ack
+        ack = request.ack or self._default_ack  # 0 is ACK_DEFAULT
         # A node that is stopping acknowledges a write only after its commit (see `planned_stop`).
         if reply.writes and ack == wire.ACK_PRIMARY and not self.state.is_stopping:
             # A backup with a read lease would not show a write that was acknowledged before it arrived (SAFETY 27).
@@ -62,7 +62,7 @@ class KeyHandler(PrimaryHandler):
             if not has_readers(request.shards):
                 request = request._replace(early_ack=True)
             elif request.may_wait and admission.deferred.defer(request.shards, request.arrival, has_readers):
-                self._read_leases.recall(request.shards)
+                self._read_leases.recall(request.shards)  # if the wait is in vain, the reply follows the commit
                 return
         if not self._bulk_puts.defer(request):
             admission.execute(request, reply, self.execute)

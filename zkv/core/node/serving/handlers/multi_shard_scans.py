@@ -122,6 +122,7 @@ class MultiScanHandler(RequestHandler):
         return blocker_of_prefixes(self.primary, request.keys, shards)
 
     def _is_small(self, request: ClientRequest) -> bool:
+        """Return whether a request examines few keys. The count of a whole namespace examines none."""
         store = self.state.storage.store
         counts = (
             Selection(store, namespace_of_scan(prefix)).counts_in(shards_to_scan(store, shards, prefix))
@@ -136,7 +137,7 @@ class MultiScanHandler(RequestHandler):
             self.deferred.record_scan(request.client)
             room = self.scans.remaining_keys()
         else:
-            room = SMALL_SCAN_KEYS
+            room = SMALL_SCAN_KEYS  # a small scan at a busy node is not paced
         omitted = self._unserved(reply.shards, request.routed_by) | self._with_expired_keys(request)
         reply.values = []
         for shards, prefix, mode in zip(reply.shard_lists, request.keys, request.operands or (), strict=True):
@@ -149,6 +150,7 @@ class MultiScanHandler(RequestHandler):
             room -= examined
             omitted.update(left)
             if omitted:
+                # In this reply, `next` is not a cursor but the list of the omitted shards.
                 result = result._replace(next=wire.pack_u16([shard for shard in shards if shard in omitted]) or None)
             reply.values.append(result)
         if omitted:
@@ -166,6 +168,7 @@ class MultiScanHandler(RequestHandler):
         store = self.state.storage.store
         scans = zip(request.values or (), request.keys, strict=True)
         shards = set(chain.from_iterable(shards_to_scan(store, listed, prefix) for listed, prefix in scans))
+        # `catch_up` tries to delete the expired entries, and returns whether none remain.
         return shards if shards and not self.expiration.catch_up(shards) else set()
 
     def _unserved(self, shards: Sequence[int], routed_by: int) -> set[int]:
@@ -197,7 +200,7 @@ class MultiScanHandler(RequestHandler):
         left: list[int] = []
         cost = 0
         for shard, count in filter(itemgetter(1), zip(shards, selection.counts_in(shards), strict=True)):
-            if count > (max_cost - cost) * TESTED_PER_SORTED:
+            if count > (max_cost - cost) * TESTED_PER_SORTED:  # even comparing its keys with the prefix costs too much
                 left.append(shard)
                 continue
             keys = matching(prefix, selection.keys_in(shard))

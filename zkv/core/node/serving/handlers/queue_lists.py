@@ -77,9 +77,9 @@ class QueueListHandler(RequestHandler):
                 reply.set_status(at, wire.NOT_READY if is_primary else wire.MOVED)
                 continue
             versions[at], owners = self._scope(shard, request.keys[at])
-            if kind.find_next(store.collections, shard, 0, owners) is None:
+            if kind.find_next(store.collections, shard, 0, owners) is None:  # there are none, so the value stays nil
                 continue
-            if state.cluster_ms:
+            if state.cluster_ms:  # without cluster time, the node cannot tell which have expired
                 values[at], room = self._page(kind, shard, owners, cursor, room)
             else:
                 reply.set_status(at, wire.NOT_READY)

@@ -50,12 +50,12 @@ def select(store: Store, shard: int, request: ClientRequest, position: int) -> S
     low = request.keys[position]
     partition = partition_prefix(low)
     high = partition + request.values[position]
-    limit, reverse = divmod(request.operands[position], 2)
+    limit, reverse = divmod(request.operands[position], 2)  # the lowest bit asks for descending order
     limit = min(limit, PAGE_KEYS)
     keys = store.index.select(shard, low, high, limit, reverse=bool(reverse))
     entries = zip(keys, store.entries_in(shard, keys), strict=True)
     sizes = list(accumulate(len(key) + size_of_stored(entry) + spilled_length(entry) for key, entry in entries))
-    count = max(1, sum(size <= REPLY_BYTES for size in sizes))
+    count = max(1, sum(size <= REPLY_BYTES for size in sizes))  # one entry may exceed the size of a reply
     if _is_last_page(count, len(keys), limit):
         return Selection(keys, low, high, None, max(sizes, default=0))
     last = keys[count - 1]
@@ -86,7 +86,7 @@ class RangeHandler(PrimaryHandler):
         validation.check_user_keys(request)
         validation.check_ack(request)
         has_bounds = all(map(is_tuple, request.keys)) and set(map(type, request.values or (None,))) == {bytes}
-        if not (has_bounds and min(request.operands or (0,)) > 1):
+        if not (has_bounds and min(request.operands or (0,)) > 1):  # an operand is twice the limit, plus 0 or 1
             raise Malformed("invalid range: expected a tuple key, an upper bound and a positive limit")
         return request
 
@@ -128,6 +128,7 @@ class RangeHandler(PrimaryHandler):
         keys = selection.keys
         if store.locks.blocks_range(shard, selection.low, selection.high):
             return None
+        # Expired entries are deleted first. A lock or a client's cache can prevent that for a while.
         if self._expiration.is_behind and not self._expiration.expire_on_access(repeat(shard, len(keys)), keys):
             return None
         keys = [key for key in keys if not is_tombstone(store.entry(shard, key))]

@@ -70,7 +70,7 @@ class ScanHandler(PrimaryHandler):
         for at in chosen:
             shard = request.shards[at]
             if not self._expiration.catch_up((shard,)):  # an expired entry must be deleted before a scan can pass it
-                values[at] = Page([], next=cursors[at])
+                values[at] = Page([], next=cursors[at])  # the client repeats the request
                 continue
             page = self._scans.answer_from_counts(shard, prefixes[at], scan_ids[at])
             if page:
@@ -80,7 +80,7 @@ class ScanHandler(PrimaryHandler):
                 versions[at], values[at] = self._scans.scan(
                     request.client, shard, prefixes[at], cursors[at], scan_ids[at], budget, user=user
                 )
-            self.primary.depend_on_shard(waits, shard)
+            self.primary.depend_on_shard(waits, shard)  # the reply waits for the shard's writes to commit (SAFETY 8)
         if self.state.storage.store.chores:  # a scan may be waiting for its copy, which only ticks advance
             self.state.timer.request()
         return waits

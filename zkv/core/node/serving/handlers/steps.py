@@ -42,7 +42,7 @@ class StepHandler(PrimaryHandler):
             raise Malformed(
                 f"invalid step: expected an internal key of its shard, with an id of up to {TRANSACTION_ID_BYTES} bytes"
             )
-        if request.op not in operations.TAKES_VALUE:
+        if request.op not in operations.TAKES_VALUE:  # it has no step to unpack
             return request
         validation.check_values(request)
         steps = [read_step(*pair, settings.shards) for pair in zip(request.values or (), shards, strict=True)]
@@ -61,6 +61,7 @@ class StepHandler(PrimaryHandler):
             super().serve(request, reply)
 
     def _waits_for_values(self, request: ClientRequest) -> bool:
+        """Queue a request if its steps need values that are spilled to disk. Return whether it was queued."""
         storage = self.state.storage
         if not storage.store.spilled_bytes or not _evaluates(request.op, request.values or ()):
             return False
@@ -85,6 +86,7 @@ class StepHandler(PrimaryHandler):
         )
 
     def _is_blocked(self, op: int | bytes, shard: int, key: bytes, claim: Claim) -> bool:
+        """Return whether a step must wait. That of a transaction which has locks in the shard fails instead."""
         lock_queue = self.admission.lock_queue
         return (
             shard in self.primary.active
@@ -98,6 +100,7 @@ class StepHandler(PrimaryHandler):
 
 
 def _evaluates(op: int | bytes, steps: Sequence[TransactionStep]) -> bool:
+    """Return whether the steps evaluate operations. A LOCK does if it has a part of a large step (SAFETY 42)."""
     return op in _EVALUATING or (op == operations.LOCK and any(step.staged is not None for step in steps))
 
 

@@ -54,6 +54,7 @@ class UsageHandler(RequestHandler):
             elif request.op == operations.SIZE:
                 values[at] = self._size_of(shard, key)
             elif request.op == operations.SPACE:
+                # The guard sets the operands of a user's SPACE and ROOM to 1.
                 values[at] = None if any(request.operands or ()) else state.wal.write_bytes  # a user is not told
             elif request.op == operations.ROOM:
                 values[at] = self._room_for(key, is_confined=any(request.operands or ()))
@@ -68,6 +69,7 @@ class UsageHandler(RequestHandler):
         return store.sizes_of(shard, key)[0] if is_live(store.entry(shard, key), self.state.cluster_ms) else None
 
     def _room_for(self, key: Key, *, is_confined: bool) -> Room:
+        """Return the limits on a key and their use. A user, which `is_confined`, is not told the node's use."""
         memory = self.admission.memory
         storage = self.state.storage
         quota = memory.policies.quota_of(key)

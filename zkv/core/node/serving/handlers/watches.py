@@ -47,10 +47,12 @@ def _read_list(start: Any, value: bytes | ExtType) -> WatchesPart:
 
 
 def _ids_of(request: ClientRequest) -> Sequence[int] | None:
+    """Return the ids of the watches, or None if the request has lists of shards or no values."""
     return request.values if request.values and type(request.values[0]) is int else None
 
 
 def _lists_of(request: ClientRequest) -> Sequence[WatchesPart]:
+    """Return the lists of shards, which only a request that starts a watch may have."""
     return request.values if request.values and type(request.values[0]) is not int else ()
 
 
@@ -101,16 +103,17 @@ class WatchHandler(PrimaryHandler):
         """Let a request wait for events if all of its shards are served here, and otherwise say which are not."""
         admission = self.admission
         is_immediate = request.ack == wire.WATCH_NO_WAIT
-        if not self.ends_idle_mode(request):
+        if not self.ends_idle_mode(request):  # an idle long poll, which needs no lease
             self._poll(request, reply, wire.WATCH_IDLE_POLL)
         elif admission.waits_for_takeover(request) or self._waits_for_writes(request, reply):
             return
         elif admission.is_served(request):
-            if not _lists_of(request) or not self._start(request, reply):
+            if not _lists_of(request) or not self._start(request, reply):  # `_start` replies if it succeeds
                 self._poll(request, reply, wire.WATCH_NO_WAIT if is_immediate else wire.ACK_DEFAULT)
         elif is_immediate:
             admission.refuse(reply, wire.NOT_READY)  # returning tokens alone would imply that there are no events
         else:
+            # The reply has a token for each shard that is served here, and a refusal for the others.
             admission.execute(request, reply, self.execute)
 
     def _waits_for_writes(self, request: ClientRequest, reply: PendingReply) -> bool:
@@ -140,7 +143,7 @@ class WatchHandler(PrimaryHandler):
         """Reply with the current tokens of the listed shards once they are committed, or else return False."""
         waits: dict[ReplicaGroup, int] = {}
         for part in _lists_of(request):
-            if part.watches:
+            if part.watches:  # the list also opens or closes watches
                 waits |= self._watches.open.change(part)
         shard_lists = [part.shards for part in _lists_of(request)]
         tokens = MultiScanReply(reply.route, reply.request, reply.attempt, shard_lists, reply.deadline_ms)
