@@ -30,7 +30,10 @@ class CacheNotices:
         return self._context.now_ms < self._until_ms
 
     def keep_sending(self) -> None:
-        """Send notices from now on, because a client wants to cache a key."""
+        """Send notices from now on, because a client wants to cache a key.
+
+        They continue until any key lease that is granted now has ended.
+        """
         context = self._context
         if context.now_ms >= self._until_ms:
             self._since_ms = context.now_ms
@@ -39,6 +42,8 @@ class CacheNotices:
     def is_confirmed(self, leased_until_ms: float) -> bool:
         """Return whether the grants that last at least until `leased_until_ms` are valid, and all answer notices."""
         context = self._context
+        # A grant lasts one lease from its request, so the second comparison shows that it was requested after the
+        # notices began.
         return context.now_ms < leased_until_ms > self._since_ms + context.settings.lease_ms
 
     # --- its successor ------------------------------------------------------------------------------------------------
@@ -52,5 +57,7 @@ class CacheNotices:
         context = self._context
         longest = self._context.longest_timers
         stretch = 1 + context.settings.drift_margin
+        # The former primary may have had other timers, so assume the longest (SAFETY 15).
         node_lease_ms = full_lease_ms(context) + 2 * (longest.round_trip_ms - context.settings.round_trip_ms)
+        # It granted its last node lease before now, and within one lease of the last notice that this node answered.
         return min(context.now_ms, self._noticed_ms + longest.lease_ms * stretch) + node_lease_ms * stretch

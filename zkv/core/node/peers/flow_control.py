@@ -56,9 +56,10 @@ class SendWindow:
             self.used_bytes -= size
         took_ms = now_ms - sent_ms
         self._base_delay_ms = min(took_ms, self._base_delay_ms * BASE_DELAY_GROWTH + 1.0)
-        took_ms -= min(self._base_delay_ms, 2 * DELAY_MS)
-        if took_ms <= DELAY_MS:
+        took_ms -= min(self._base_delay_ms, 2 * DELAY_MS)  # leaves the time spent in queues
+        if took_ms <= DELAY_MS:  # grow by the acknowledged bytes
             self.limit_bytes = min(self.limit_bytes + before - self.used_bytes, MAX_BYTES)
         elif sent_ms >= self._shrunk_ms:  # batches sent earlier say nothing about the current window
             self._shrunk_ms = now_ms
+            # Shrink to what would have arrived within the target delay, but by at most a factor of four.
             self.limit_bytes = max(int(min(before, self.limit_bytes) * max(DELAY_MS / took_ms, 0.25)), MIN_BYTES)

@@ -83,7 +83,7 @@ class Leases:
         lease.pending[self._token] = lease.requested_ms = now_ms
         lease.waiting_since_ms = min(lease.waiting_since_ms, now_ms)
         if len(lease.pending) > MAX_PENDING_REQUESTS:
-            for token in list(lease.pending)[1::2]:
+            for token in list(lease.pending)[1::2]:  # thin them out, but keep the oldest
                 del lease.pending[token]
         return self._token
 
@@ -144,6 +144,7 @@ class Leases:
             self._apply_grants(lease, own_version)
 
     def _apply_grants(self, lease: PeerLease, own_version: int) -> None:
+        """Take the longest-lasting grant that is usable under map `own_version`, and keep those of newer maps."""
         waiting = []
         for version, expiry_ms in lease.future_grants:
             if not self.is_usable(version, own_version):

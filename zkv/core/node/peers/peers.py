@@ -76,7 +76,7 @@ class Peers:
     def has_disk_room(self, learner: int) -> bool:
         """Return whether the last grant of a learner allows another chunk (SAFETY 71)."""
         granted = self.backfill_bytes.get(learner)
-        return granted is None or self.backfilled_bytes[learner] < granted
+        return granted is None or self.backfilled_bytes[learner] < granted  # None means no limit
 
     @property
     def has_exchanged_batches(self) -> bool:
@@ -119,6 +119,7 @@ class Peers:
                 packed,
             )
         )
+        # If the stream holds the frame back, it is sent after a later acknowledgement.
         if stream.push(frame, self._context.now_ms):
             if stream.direct_seq == seq and stream.direct:  # `push` has chosen the direct connection
                 self._outbox.send_frame(stream.direct, frame)

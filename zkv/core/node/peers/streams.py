@@ -207,7 +207,7 @@ class OutStream:
 
     def acknowledge(self, received: int, now_ms: float) -> bool:
         """Process a cumulative acknowledgement. Return whether it covers a new batch."""
-        if received <= self.acked or received > self.sent_seq:
+        if received <= self.acked or received > self.sent_seq:  # a duplicate, or a batch that was never sent
             return False
         self.acked = received
         self.window.record_ack(received, now_ms)
@@ -230,7 +230,7 @@ class OutStream:
         else:
             try:
                 uncommitted.remove(seq)
-            except ValueError:
+            except ValueError:  # the commit point does not wait for this batch
                 return
         self.committed = uncommitted[0] - 1 if uncommitted else self.last_seq
 
@@ -269,6 +269,7 @@ class OutStream:
         return self._resend(now_ms)
 
     def _resend_from_start(self, now_ms: float) -> list[bytes]:
+        """Begin to retransmit all batches that are sent but not acknowledged, and return the first of them."""
         self.resend_upto = self.sent_seq
         return self._resend(now_ms)
 

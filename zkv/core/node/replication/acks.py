@@ -34,17 +34,17 @@ class AckHandler:
             state.timer.request()
         for shard, _, epoch in refusals:
             # Process refusals first, so that the acknowledgement does not commit refused entries (SAFETY 6).
-            if epoch > state.map.shards[shard].epoch:
+            if epoch > state.map.shards[shard].epoch:  # the peer knows of an epoch that this node has not learned yet
                 state.counters["fenced batches"] += 1
                 self.primary.fence(shard)
                 self.takeovers.abandon(shard)
-        if stream.acknowledge(received, state.now_ms):
+        if stream.acknowledge(received, state.now_ms):  # it covers a new batch
             self.primary.commits.on_ack(peer)
             self._retransmit(peer, stream.continue_resend(state.now_ms))
-            if stream.waiting:
+            if stream.waiting:  # batches that were held back may be sendable now
                 for frame in stream.take_sendable(state.now_ms):
                     state.outbox.send_frame(peer, frame)
-        if gap:
+        if gap:  # the peer has received a batch out of order, so an earlier one is lost
             self._retransmit(peer, stream.resend_for_gap(state.now_ms))
 
     def on_direct_changed(self, peer: int, is_up: bool) -> None:

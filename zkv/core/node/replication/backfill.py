@@ -83,6 +83,7 @@ class Backfills:
         return min(self._advance(), self.reports.tick())
 
     def _advance(self) -> float:
+        """Send the chunks that are due, and move backfills to their next phases. Return the time of the next tick."""
         if not self.running and not any(group.learners for group in self.primary.groups):
             return float("inf")
         self.state.timer.request()  # any acknowledgement may make room for the next chunk
@@ -98,6 +99,7 @@ class Backfills:
         self.state.stats.fill_left_keys = sum(backfill.remaining_keys for backfill in self.running.values())
         if self._budget_bytes > 0:
             return self._slice.due_ms
+        # The rate limit is used up. Continue a millisecond after the budget has returned to zero.
         return self.state.now_ms + 1.0 - self._budget_bytes / self._rate()
 
     def _run_slice(self) -> None:
@@ -109,7 +111,7 @@ class Backfills:
         turns.rotate(self._slices)
         for backfills in turns:
             self._send_chunks(backfills)
-        if not self._slice.has_time:
+        if not self._slice.has_time:  # the slice has done its share of work, so a rest begins
             self._slices += 1
             self._slice.cost = 0
             self._pace.begin(writes=True)
@@ -152,6 +154,7 @@ class Backfills:
             # Writes wait behind the chunks in their stream. The measured time includes that queue and would enlarge it.
             least = 1
             rtt_ms = min(rtt_ms, self.state.settings.round_trip_ms)
+        # A long round trip needs more chunks in flight to reach the rate limit.
         window = least + chunks_in(self._rate() * rtt_ms)
         for backfill in backfills:
             stream = self.state.peers.stream_to(backfill.learner)
@@ -164,7 +167,7 @@ class Backfills:
                 if not self.state.peers.has_disk_room(backfill.learner):
                     break
                 packed = self._batches.next_batch(backfill)
-                if not packed:
+                if not packed:  # the next batch is not ready, or all have been sent
                     break
                 backfill.last_seq = self.state.peers.send_batch(backfill.learner, packed, commits=False)
                 backfill.in_flight.append(backfill.last_seq)
@@ -182,6 +185,7 @@ class Backfills:
         state = self.state
         group = backfill.group
         acked = state.peers.stream_to(backfill.learner).acked
+        # A shard that has entered the group since the last round began is not in `sent` yet.
         complete = backfill.all_sent and group.shards <= backfill.sent and acked >= backfill.last_seq
         if complete and not backfill.joined and self.has_grant(backfill):  # a lease grant from the learner
             backfill.joined = True
@@ -194,11 +198,11 @@ class Backfills:
             self.reports.add(backfill.learner, backfill.group.shards)
 
     def has_grant(self, backfill: Backfill) -> bool:
-        """Return whether the learner has given a grant, and knows whether clients cache its shards (SAFETY 11, 65)."""
+        """Return whether the learner has granted a lease, and knows if clients cache its shards (SAFETY 11, 65)."""
         peers = self.state.peers
         until_ms = peers.leases.until_ms((backfill.learner,), backfill.group.changed)
         notices = peers.cache_notices
-        if notices.is_sending:
+        if notices.is_sending:  # clients may cache keys, so only a grant that answers a notice of that counts
             return notices.is_confirmed(until_ms)
         return until_ms > self.state.now_ms
 

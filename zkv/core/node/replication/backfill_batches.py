@@ -92,9 +92,9 @@ class BatchBuilder:
                 if chunk is not None:
                     return chunk
             if backfill.shards:
-                if not self._begin_shard(backfill):
+                if not self._begin_shard(backfill):  # the learner's offer has not arrived
                     break
-            elif not self._begin_round(backfill):
+            elif not self._begin_round(backfill):  # no shard of the group remains to be sent
                 backfill.remaining_keys = 0
                 backfill.all_sent = True
                 if backfill.sealed:
@@ -131,6 +131,7 @@ class BatchBuilder:
     def _begin_shard(self, backfill: Backfill) -> bool:
         """Move to the next shard of the round. Return False if the learner's offer for it has not arrived yet."""
         storage = self.state.storage
+        # An offer has the digests of the entries that the learner still holds. If it is empty, every entry is sent.
         offer: Sequence[int] | None = ()
         if features.CATCH_UP in self.state.used_features:
             offer = backfill.offers.take(backfill.shards)
@@ -145,15 +146,19 @@ class BatchBuilder:
         return True
 
     def _next_of_shard(self, backfill: Backfill) -> bytes | None:
-        """Return the next batch of the current shard, empty bytes if it is not ready yet, or None at the end."""
+        """Return the next batch of the current shard, empty bytes if it is not ready yet, or None at the end.
+
+        If the learner has offered entries, the first batches name those that it must remove, and the later ones carry
+        only the entries that it lacks (SAFETY 20).
+        """
         assert backfill.copy is not None
-        if not backfill.copy.is_complete:
+        if not backfill.copy.is_complete:  # the shard's keys are still being listed, over several steps
             self._slice.due_ms = self.state.now_ms
             return b""
         difference = backfill.difference
         if difference is None:
             return self._next_entries_batch(backfill)
-        for cost in difference.work:
+        for cost in difference.work:  # resumes the comparison where the last slice has left it
             self._slice.cost += cost
             if not self._slice.has_time:
                 return b""
@@ -220,7 +225,7 @@ class BatchBuilder:
         head = shards, epochs, list(map(history.floor, shards))
         store = self.state.storage.store
         snapshot = history.export(shards)
-        if not history.pins.by_prefix:
+        if not history.pins.by_prefix:  # no open watch keeps older events than the history has
             yield from self._iter_events(head, snapshot, store.committed)
             return
         pins = PinExport(self.state, shards, epochs)
@@ -232,7 +237,11 @@ class BatchBuilder:
     def _iter_events(
         self, head: Sequence[list[int]], portions: Iterable[tuple[list[tuple[int, Event]], int]], upto: dict[int, int]
     ) -> Iterator[bytes]:
-        """Yield batches with the events up to a version in each shard. `head` has the shards, epochs and floors."""
+        """Yield batches with the events up to a version in each shard. `head` has the shards, epochs and floors.
+
+        Each of the `portions` has (shard, event) rows and the cost of collecting them. A shard's floor is the version
+        after which all its events are known. Empty bytes stand for a batch that would have no events.
+        """
         shards = head[0]
         rows: list[tuple[int, Event]] = []
         examined = size = 0
@@ -259,7 +268,7 @@ class BatchBuilder:
             if entry is not None:
                 found[key] = entry
         entries = self.state.storage.overflow.load_values(list(found.values()))
-        if entries is None:
+        if entries is None:  # some values are being read from disk, so the next call tries the same keys
             backfill.pending_keys = chosen
             return b""
         backfill.pending_keys = []
@@ -290,6 +299,7 @@ class BatchBuilder:
 
 
 def _history_part(head: Sequence[Sequence[int]], rows: list[tuple[int, Event]]) -> bytes:
+    """Pack (shard, event) rows as a batch. `head` has the columns of shards, epochs and floors."""
     shards, epochs, floors = head
     if not rows:
         return packed_parts([HistoryPart(shards, epochs, floors, (), (), b"", (), (), ())])

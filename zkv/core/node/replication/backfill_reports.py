@@ -31,7 +31,7 @@ class BackfillReports:
         """Queue the report that a learner has all of `shards` in their current epochs."""
         entries = self._state.map.shards
         self._epochs[learner].update((shard, entries[shard].epoch) for shard in sorted(shards))
-        self._sent_ms = -inf
+        self._sent_ms = -inf  # makes the reports due at once
 
     def tick(self) -> float:
         """Send the reports if they are due. Return the time of the next tick."""

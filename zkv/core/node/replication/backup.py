@@ -93,6 +93,7 @@ class Backup:
     def on_batch(self, route: Address, header: wire.Header, frame: bytes) -> None:
         """Handle a batch from a primary's stream."""
         state = self.state
+        # This node's WAL lacks records but would pass for complete, so the node must not acknowledge anything.
         if state.wal.disk.holds_commits:
             return  # the primary resends the batch (SAFETY 34)
         if len(frame) < wire.HEADER.size + wire.STREAM.size:
@@ -101,7 +102,7 @@ class Backup:
         stream = state.peers.incoming.get(header.sender)
         if stream is None:
             stream = state.peers.incoming[header.sender] = InStream()
-        self._acks_due[header.sender] = route
+        self._acks_due[header.sender] = route  # also for a duplicate or a gap, which the acknowledgement reports
         if not self._in_order(stream, seq):
             state.counters["batches out of order"] += 1
             return
@@ -113,6 +114,7 @@ class Backup:
         except wire.UNPARSABLE:
             stream.received = seq - 1  # do not acknowledge the batch
             raise
+        # Drop the batches that were kept for a takeover, up to the sender's commit point.
         self.release(header, committed)
 
     def apply_single_write(self, route: Address, sender: int, seq: int, committed: int, part: WritesPart) -> None:
@@ -120,17 +122,21 @@ class Backup:
         state = self.state
         self._acks_due[sender] = route
         state.storage.apply(part)
+        # A client waits for this backup, so background work must slow down. Longer parts may be those of a flush, and
+        # the primary's own removals have no client.
         if len(part.keys) <= FEW_ROWS and part.client != SYSTEM:  # as in `_apply_writes`
             state.client_load.requests += 1
+        # A takeover may need the batch until the primary reports it as committed (SAFETY 17).
         state.storage.tails.keep(sender, seq, [part])
         state.storage.tails.release(sender, committed)
 
     def _apply_batch(self, stream: InStream, header: wire.Header, seq: int, frame: bytes) -> None:
-        """Apply the parts of a stream's next batch."""
+        """Apply the parts of a stream's next batch, and keep its accepted writes for a takeover (SAFETY 17)."""
         state = self.state
         self.forget_refusals(stream, header.map_version)
         kept: list[WritesPart] = []
         parts = read_parts(frame)
+        # Rebuild the appended values first, so that nothing is applied if a base is unavailable (SAFETY 41).
         expanded = self._expand(header, parts) if SuffixesPart in map(type, parts) else []
         for part in parts:
             if type(part) is WritesPart:
@@ -191,7 +197,7 @@ class Backup:
     def _apply_writes(self, stream: InStream, header: wire.Header, seq: int, part: WritesPart) -> WritesPart | None:
         """Apply the writes that pass the epoch check. Return them, or None if all were refused."""
         state = self.state
-        if header.map_version != state.map.version:
+        if header.map_version != state.map.version:  # under the same map, both nodes know the same epochs (SAFETY 3)
             accepted = self._filter_by_epoch(stream, header.sender, seq, part.shards, part.versions)
             if not accepted:
                 return None
@@ -207,6 +213,8 @@ class Backup:
         """Return each `SuffixesPart` of a batch with whole values, last first, without applying anything (SAFETY 41).
 
         Raises `_BaseUnavailable` unless all rows that will pass the epoch check have their bases.
+
+        A *base* is the value to which a suffix is appended.
         """
         state = self.state
         stored = dict[Name, StoredEntry]()
@@ -219,7 +227,7 @@ class Backup:
         known = dict(zip(stored, loaded, strict=True))
         expanded = []
         for part in parts:
-            if isinstance(part, WritesPart):
+            if isinstance(part, WritesPart):  # a later suffix in this batch may extend one of these values
                 for shard, key, version, value in zip(part.shards, part.keys, part.versions, part.values, strict=True):
                     known[shard, key] = version, value, 0
             elif isinstance(part, SuffixesPart):
@@ -230,7 +238,7 @@ class Backup:
                     for row in lacking
                 ):
                     state.counters["suffixes without a base"] += 1
-                    self.distrusted.add(header.sender)
+                    self.distrusted.add(header.sender)  # it gets no more leases, so the manager changes the replicas
                     raise _BaseUnavailable
                 expanded.append(whole)
         return expanded[::-1]
@@ -238,7 +246,7 @@ class Backup:
     def _apply_appends(
         self, stream: InStream, header: wire.Header, seq: int, part: WritesPart, short: SuffixesPart
     ) -> WritesPart | None:
-        """Do what `_apply_writes` does, for a part that has arrived as `short`."""
+        """Do what `_apply_writes` does for appends. `part` has their whole values, and `short` their suffixes."""
         if header.map_version != self.state.map.version:
             accepted = self._filter_by_epoch(stream, header.sender, seq, part.shards, part.versions)
             if not accepted:
@@ -250,7 +258,11 @@ class Backup:
         return part
 
     def _apply_results(self, stream: InStream, part: NoOpResultsPart) -> None:
-        """Store results for retries, except on shards whose entries were refused. A part without rows is a release."""
+        """Store results for retries, except on shards whose entries were refused. A part without rows is a release.
+
+        These are the results of operations that changed nothing. A release only raises the client's watermark, below
+        which its results are forgotten (SAFETY 24).
+        """
         if not part.shards:
             self.state.storage.release_results(part)
         kept = [index for index, shard in enumerate(part.shards) if shard not in stream.refused]
@@ -280,6 +292,7 @@ class Backup:
         return boot in entry.replicas or boot in entry.learners
 
     def _refuse(self, stream: InStream, shard: int, seq: int) -> None:
+        """Record a refusal of the shard's entries from batch `seq` on, which the acknowledgements report (SAFETY 6)."""
         self.state.counters["fenced entries"] += 1
         stream.refuse(shard, seq, self.state.map.shards[shard].epoch)
 
@@ -328,15 +341,16 @@ class Backup:
         shard = part.shard
         state = self.state
         if self._is_current_primary(sender, shard, part.epoch):
-            self.catch_up.before_chunk(shard)
+            self.catch_up.before_chunk(shard)  # removes the old entries that the primary has not compared
             state.storage.apply_chunk(part)
-            if not part.keys:
+            if not part.keys:  # an empty chunk marks the end of the shard's backfill
                 state.peers.seal_backfill(stream)
             state.counters["chunks received"] += 1
         else:
             self._refuse(stream, shard, seq)
 
     def _apply_unwanted(self, stream: InStream, sender: int, seq: int, part: UnwantedPart) -> None:
+        """Remove the entries of this node's former copy that the primary says it does not have (SAFETY 20)."""
         if self._is_current_primary(sender, part.shard, part.epoch):
             self.catch_up.on_unwanted(part)
         else:
@@ -344,7 +358,7 @@ class Backup:
 
     def _apply_history(self, stream: InStream, sender: int, seq: int, part: HistoryPart) -> None:
         """Import the watch history of shards from before their backfill started."""
-        shards, epochs, floors, of, *columns = part
+        shards, epochs, floors, of, *columns = part  # `of` has the shard of each event
         events: dict[int, list[Event]] = defaultdict(list)
         for shard, event in zip(of, map(wire.new_tuple, repeat(Event), zip(*columns, strict=True)), strict=True):
             events[shard].append(event)
@@ -385,7 +399,7 @@ class Backup:
         state = self.state
         for sender, route in self._acks_due.items():
             stream = state.peers.incoming.get(sender)
-            if stream is None:
+            if stream is None:  # the sender has left the cluster during this step
                 continue
             if stream.gap or stream.refused:
                 state.outbox.send(route, Ack(stream.received, stream.gap, self.refusals(stream)))
@@ -425,10 +439,12 @@ class Backup:
                 self._pause_tail(shard, entries[shard].epoch, rows * TAIL_PAUSE_MS_PER_ROW)
 
     def _is_tail_due(self, shard: int, epoch: int) -> bool:
+        """Return False during the pause that follows a long reply with this shard's tail in this epoch."""
         sent = self._sent_tails.get(shard)
         return sent is None or sent.epoch != epoch or self.state.now_ms >= sent.sent_ms + sent.pause_ms
 
     def _pause_tail(self, shard: int, epoch: int, first_pause_ms: float) -> None:
+        """Start the pause after a long reply. It doubles with each repetition in the same epoch."""
         sent = self._sent_tails.get(shard)
         pause_ms = 2 * sent.pause_ms if sent is not None and sent.epoch == epoch else first_pause_ms
         self._sent_tails[shard] = _SentTail(epoch, self.state.now_ms, min(pause_ms, MAX_TAIL_PAUSE_MS))

@@ -49,7 +49,7 @@ class CatchUp:
     def on_unwanted(self, part: UnwantedPart) -> None:
         """Remove the offered entries that the shard's current primary has named."""
         kept = self.state.storage.kept.get(part.shard)
-        if kept is not None:
+        if kept is not None:  # otherwise this node has no entries left from a former copy
             self._remove(part.shard, list(map(kept.offered.__getitem__, part.indices)), is_last=part.is_last)
 
     def before_chunk(self, shard: int) -> None:
@@ -75,15 +75,17 @@ class CatchUp:
         """Answer the queued requests, up to and including the first whose answer has digests."""
         for shard, (route, sender, pull) in list(self._pulls.items()):
             pages = self._pages(sender, pull)
+            # A request that is still valid but has no pages stays queued, because its keys are being listed.
             if pages or not self._is_current(sender, shard, pull.epochs[0]):
                 del self._pulls[shard]
             if pages:
                 self.state.outbox.send(route, Digests(pull.token, pages))
             if any(page.digests for page in pages):
-                self._pace.begin()
+                self._pace.begin()  # computing digests counts as a slice of background work
                 break
 
     def _is_current(self, sender: int, shard: int, epoch: int) -> bool:
+        """Return whether `sender` is the shard's primary in its current `epoch`, and this node is its learner."""
         shards = self.state.map.shards
         if shard >= len(shards):
             return False
@@ -104,12 +106,12 @@ class CatchUp:
             if not self._is_current(sender, shard, epoch):
                 break
             kept = storage.kept.get(shard)
-            if kept is None:
+            if kept is None:  # nothing is left of a former copy, so the offer is empty
                 pages.append(DigestPage(shard, (), is_last=True))
             else:
                 lacking = max(0, start + room - len(kept.offered))
                 more = kept.take(min(room, lacking))
-                if more is None:
+                if more is None:  # the shard's keys are still being listed
                     break
                 kept.offered += more
                 keys = kept.offered[start : start + room]
@@ -121,13 +123,13 @@ class CatchUp:
                 room_bytes -= size
                 if not is_last or min(room, room_bytes) <= 0:
                     break
-            start = 0
+            start = 0  # the requested start applies only to the first shard
         return pages
 
     def _remove(self, shard: int, keys: Sequence[Any], *, is_last: bool) -> None:
         """Remove the kept entries of these keys. Any that the stream has written since then stay."""
         storage = self.state.storage
-        first = self.state.map.shards[shard].epoch << wire.COUNTER_BITS
+        first = self.state.map.shards[shard].epoch << wire.COUNTER_BITS  # kept entries have lower versions
         rows = zip(keys, storage.store.entries_in(shard, keys), strict=True)
         old = [key for key, entry in rows if entry is not ABSENT and version_of(entry) < first]
         storage.remove_kept(EntriesRemoved(shard, old, is_last))
@@ -140,18 +142,22 @@ class CatchUp:
         """
         state = self.state
         storage = self.state.storage
+        # These shards have no stale copy any more, and no backfill that their entries could shorten.
         unused = {shard for shard in storage.kept.keys() - storage.stale.copies if not self._is_learner(shard)}
         if unused:
             storage.clear_shards(unused)
         needed_bytes = storage.used_bytes - storage.overflow.spillable_bytes + storage.wanted_bytes
+        # There is no limit or enough room, or the memory of a cleared shard is still being freed.
         if not 0 < CROWDED * storage.limit_bytes < needed_bytes or storage.store.cleared:
             return False
+        # A node that replicates any shard first gives up the shards that are not being backfilled.
         idle = next((shard for shard in storage.kept if not self._is_learner(shard)), None)
         if idle is not None and (state.peers.primaries or any(state.boot == each.primary for each in state.map.shards)):
             storage.clear_shards({idle})
             return True
         if needed_bytes <= storage.limit_bytes:
             return False
+        # Above the limit, remove entries that have not been offered. The primary may rely on the others.
         for shard, kept in reversed(storage.kept.items()):
             if not kept.is_exhausted:
                 keys = kept.take(SHED_ENTRIES)

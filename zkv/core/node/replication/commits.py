@@ -44,13 +44,13 @@ class Commits:
 
     def advance(self, group: ReplicaGroup) -> None:
         """Commit, in order, the batches that every required member has acknowledged, and reply (SAFETY 5, 8)."""
-        if self.state.wal.disk.holds_commits:
+        if self.state.wal.disk.holds_commits:  # the WAL lacks records; `resume` tries again (SAFETY 34)
             self.is_held = True
             return
         outgoing = self.state.peers.outgoing
         pending = group.pending
         streams = [outgoing[peer] for peer in group.receivers]
-        required = group.required
+        required = group.required  # None means all receivers; otherwise some learner has not joined yet
         needed = streams if required is None else [streams[index] for index in required]
         moved = False
         while pending:
@@ -63,6 +63,8 @@ class Commits:
             group.committed = max(group.committed, counter)
             group.committed_seqs = seqs
             for peer, stream, seq in zip(group.receivers, streams, seqs, strict=True):
+                # The batch may hold refused entries of a fenced shard. Its receivers must not be told that it is
+                # committed before they have set those entries aside (SAFETY 17).
                 if self._fenced:
                     self._defer(((peer, seq),))
                 else:
@@ -71,7 +73,7 @@ class Commits:
             return
         if not pending:
             self.uncommitted_groups -= 1
-        self.state.storage.tails.release(group.source, group.committed)
+        self.state.storage.tails.release(group.source, group.committed)  # no takeover needs these writes
         waiters = group.waiters
         while waiters and waiters[0][0] <= group.committed:
             _, reply = waiters.popleft()
@@ -98,7 +100,7 @@ class Commits:
         waiters = list(group.waiters)
         group.waiters = type(group.waiters)()
         for _, reply in waiters:
-            self._replies.resolve(reply)
+            self._replies.resolve(reply)  # it is not sent while one of its results is from an inactive shard
 
     def _defer(self, settled: Iterable[tuple[int, int]]) -> None:
         """Count these (peer, sequence number) batches as committed only once outgoing frames carry the new map
@@ -108,7 +110,7 @@ class Commits:
 
     def settle_deferred(self) -> None:
         """Advance the streams' commit points past the deferred batches, now that frames carry the new map version."""
-        if self._fenced:
+        if self._fenced:  # the map with the new epoch of a fenced shard has not arrived yet
             return
         for peer, seq in self._deferred:
             stream = self.state.peers.outgoing.get(peer)

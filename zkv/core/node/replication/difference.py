@@ -46,6 +46,7 @@ def count_within(
         size = size_of_all(keys[:number]) + storage.overflow.size_of_all(entries[:number])
         if size <= most_bytes or number <= 1:
             return number, size
+        # Shrink in proportion to the excess, and by at least a quarter, so that few rounds are needed.
         number = max(1, min(number * most_bytes // size, number * 3 // 4))
 
 
@@ -115,17 +116,20 @@ class Difference:
         """Both lists are complete when this is exhausted. It yields the number of entries that each portion equals."""
 
     def _compare(self, storage: Storage, shard: int, keys: Iterable[Any], offer: Sequence[int]) -> Chore:
+        """Fill `lacking` and `unwanted`, and yield the cost of each portion of that work."""
         buckets: list[dict[int, int]] = [{} for _ in range(len(offer) // BUCKET_ENTRIES + 1)]
 
         def buckets_of(digests: Iterable[int]) -> Iterator[dict[int, int]]:
             return map(buckets.__getitem__, map(mod, digests, repeat(len(buckets))))
 
+        # Index the offer by digest. The digest of a tombstone, or a repeated one, is unwanted at once.
         indices = count()
         for some in portions(offer):
             for digest, bucket, index in zip(some, buckets_of(some), indices, strict=False):
                 if digest == NO_DIGEST or bucket.setdefault(digest, index) != index:
                     self.unwanted.append(index)
             yield len(some) // 8
+        # Remove the digest of each own entry from the index. The learner lacks the entries that are not found.
         for portion in portions(keys):
             remaining = portion
             while remaining:
@@ -136,7 +140,7 @@ class Difference:
                 self.lacking += compress(remaining, map((-1).__eq__, found))
                 remaining = remaining[number:]
                 yield number // 2 + size // BYTES_PER_COST
-        while buckets:
+        while buckets:  # the remaining digests match no entry of the shard
             left = buckets.pop().values()
             self.unwanted.extend(left)
             yield len(left) // 8

@@ -37,6 +37,7 @@ class HeldReplies:
     def send(self, reply: PendingReply) -> None:
         """Send a reply whose versions are all committed, or hold it if its leases or epochs have lapsed (SAFETY 5)."""
         self.waiting.pop(reply, None)
+        # Only the shards of operations with a result need leases. Without statuses, all operations have one.
         if reply.statuses is None:
             answered = reply.distinct_shards or reply.shards
         else:
@@ -48,7 +49,7 @@ class HeldReplies:
             self.unleased.pop(reply, None)
             self.state.outbox.send_reply(reply)
         else:
-            self.unleased[reply] = None
+            self.unleased[reply] = None  # `retry_unleased` tries again after the next grant or map change
 
     def resolve(self, reply: PendingReply) -> None:
         """Record that `reply` no longer waits for one of its groups, and send it if it waits for nothing else."""
@@ -85,6 +86,6 @@ class HeldReplies:
         for reply in [*self.waiting, *self.unleased]:
             if not shards.isdisjoint(reply.shards):
                 self.state.counters["held replies demoted"] += 1
-                reply.demote(shards)
+                reply.demote(shards)  # their outcome becomes "unknown" (SAFETY 18)
                 if not reply.pending and not reply.blocked:
                     self.send(reply)

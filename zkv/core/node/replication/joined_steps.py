@@ -31,12 +31,14 @@ def _writer_of_small_step(part: Part) -> tuple[int, int, int] | None:
         return None
     if not part.indices:
         return None  # `_concatenated` needs the index of each row
+    # A step is recognised by its last row, which writes the transaction's record or intent.
     if len(part.keys) > FEW_ROWS or not is_record(part.keys[-1]):
         return None
     return part.client, part.batch, part.watermark
 
 
 def _concatenated(parts: Sequence[WritesPart]) -> WritesPart:
+    """Return one part with the rows of all `parts`, which have the same client, batch and watermark."""
     _, _, _, *columns, results, expiries = zip(*parts, strict=True)
     indices, shards, versions, keys, values = map(list, map(chain.from_iterable, columns))
     optional = _filled(parts, results, None), _filled(parts, expiries, 0)

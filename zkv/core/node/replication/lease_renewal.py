@@ -59,7 +59,7 @@ class LeaseRenewal:
             if state.now_ms >= leases.requested_ms(peer) + interval_ms:
                 self._request_lease(peer)
             if self.manager_link.is_idle:
-                next_ms = leases.waiting_since_ms(peer) + settings.dead_ms
+                next_ms = leases.waiting_since_ms(peer) + settings.dead_ms  # when an unanswered request is overdue
             else:
                 next_ms = leases.requested_ms(peer) + interval_ms
             due_ms = min(due_ms, next_ms)
@@ -69,6 +69,8 @@ class LeaseRenewal:
         """Return the time from the last request to `peer` until the next one, outside idle mode."""
         leases = self.state.peers.leases
         renewal_ms = self.state.settings.lease_ms / 5
+        # The next grant is urgent if a group lacks a lease, or if a backfill waits for what a grant reports: that the
+        # learner has synced its WAL, or has more room on its disk.
         if not (self._needs_grant(peer) or self.backfills.awaits_sync(peer) or self._has_used_room(peer)):
             return renewal_ms
         unanswered_ms = leases.requested_ms(peer) - leases.waiting_since_ms(peer)
@@ -77,13 +79,16 @@ class LeaseRenewal:
     def _request_lease(self, peer: int) -> None:
         peers = self.state.peers
         token = peers.leases.record_request(peer, self.state.now_ms)
+        # A `CacheLease` also tells the peer that clients may cache this node's keys (SAFETY 65).
         message_type = CacheLease if peers.cache_notices.is_sending else Lease
         self.state.outbox.send(peer, message_type(token, peers.stream_to(peer).committed, self._shared_time_ms()))
 
     def _shared_time_ms(self) -> int | None:
+        """Return the cluster time to send to a peer, or None unless the feature `shared-time` is enabled."""
         return self.state.cluster_ms if self.state.clock.is_shared else None
 
     def _record_time(self, cluster_ms: int | None) -> None:
+        """Jump forward to a peer's cluster time if this node has lost time (SAFETY 28). None and 0 mean unknown."""
         if cluster_ms:
             self.state.clock.catch_up(cluster_ms, self.state.now_ms)
 
@@ -98,15 +103,21 @@ class LeaseRenewal:
         return bool(peers.backfill_bytes.get(peer)) and not peers.has_disk_room(peer)
 
     def _backfill_bytes_per_primary(self) -> int | None:
+        """Return how much one primary may send in backfills until the next grant, or None for no limit (SAFETY 71)."""
         state = self.state
         if state.wal.backfill_bytes is None or features.DISK_ROOM not in state.used_features:
             return None
         return state.wal.backfill_bytes // (DISK_ROOM_DIVISOR * max(1, len(state.peers.primaries)))
 
     def on_lease(self, source: Address, header: wire.Header, lease: Lease, spare_bytes: int | None) -> None:
-        """Grant a lease to a primary, and release the batches that it reports as committed."""
+        """Grant a lease to a primary, and release the batches that it reports as committed.
+
+        `spare_bytes` is that primary's part of this node's room for optional data, or None if there is no limit.
+        """
         token, committed, cluster_ms = lease
         state = self.state
+        # The sender has sent a batch that cannot be applied. If it gets no grant, it reports this node as silent, and
+        # the manager changes the replicas.
         if header.sender in self.backup.distrusted:
             return
         self._record_time(cluster_ms)
@@ -122,7 +133,8 @@ class LeaseRenewal:
         token, kept, spare_bytes, backfill_bytes, cluster_ms = grant
         state = self.state
         stream = state.peers.stream_to(header.sender)
-        stream.synced_seq = max(stream.synced_seq, kept)
+        stream.synced_seq = max(stream.synced_seq, kept)  # the last end of a backfill that the peer has synced
+        # A grant that answers no pending request has no known start, and is ignored.
         if state.peers.leases.record_grant(header.sender, token, header.map_version, state.map.version):
             self._record_time(cluster_ms)
             state.peers.spare_bytes[header.sender] = spare_bytes

@@ -24,6 +24,7 @@ COPIED_WATCHES: Final = 256
 
 
 def _all_floors(state: NodeState) -> Sequence[int]:
+    """Return, for each shard, the version after which the history has all its events."""
     return state.storage.history.floors(range(state.settings.shards))
 
 
@@ -40,6 +41,7 @@ def apply_watches(state: NodeState, sender: int, part: WatchesPart) -> None:
             history.pins.close(pin_name(prefix, watch), watch)
         return
     foreign = [shard for shard in history.restored.intersection(part.shards) if entries[shard].primary != sender]
+    # One bit for each named shard that is not foreign. The last term drops shards that the map does not have.
     bits = bits_of(part.shards) & ~bits_of(foreign) & (1 << len(entries)) - 1
     floors = _all_floors(state)
     for watch, prefix in zip(part.watches, part.prefixes, strict=True):
@@ -62,7 +64,7 @@ class PinExport:
         pins = self._history.pins
         shards = self._head.shards
         wanted = bits_of(set(shards) - pins.incomplete)
-        length = wanted.bit_length() // 8 + 1
+        length = wanted.bit_length() // 8 + 1  # of each mask, in bytes
         copies: list[CopiedPin] = []
         size = 0
         is_first = True
@@ -75,6 +77,7 @@ class PinExport:
             for first in range(0, len(watches), COPIED_WATCHES):
                 some = slice(first, first + COPIED_WATCHES)
                 copies.append(CopiedPin(pin.prefix, floors, watches[some], masks[some]))
+                # An estimate of the pin's size: a fixed overhead, its prefix, its floors and its watches.
                 size += 256 + len(pin.prefix) + 8 * len(shards) + (64 + length) * len(watches[some])
                 if size >= PART_BYTES:
                     yield self._head._replace(is_first=is_first, pins=copies)
@@ -103,6 +106,8 @@ def inherit_pins(state: NodeState, part: PinsPart, ours: set[int]) -> None:
         for shard in ours:
             pins.begin(shard)
         pins.incomplete |= ours
+    # The shards for which this node still has every write after the primary's snapshot. Only these may take the
+    # primary's floors, or a watch could miss events.
     whole = [
         (at, shard)
         for at, shard in enumerate(part.shards)

@@ -123,6 +123,7 @@ class Primary:
         group = self.group_of[shard]
         version = self.state.storage.store.positions[shard]
         base = self.bases[shard]
+        # A version is the base of its epoch plus a counter. Those of earlier epochs were committed by the activation.
         if group is not None and version > base + group.committed:
             waits[group] = max(version - base, waits.get(group, 0))
 
@@ -132,6 +133,8 @@ class Primary:
             return
         for group in self.groups:
             if (group in self._dirty or group.pending) and not group.shards.isdisjoint(shards):
+                # Parts that are not flushed yet commit with the present counter. Otherwise wait for the last batch
+                # sent.
                 waits[group] = self.counter if group in self._dirty else group.pending[-1][0]
 
     def next_versions(self, shards: Sequence[int]) -> list[int]:
@@ -180,10 +183,11 @@ class Primary:
         for group, positions in self._split_by_group(part.shards).items():
             assert group is not None, "writes must go to active shards"
             last = part.versions[positions[-1]] & wire.COUNTER_MASK
+            # A sole replica needs no acknowledgement, unless its WAL lacks records (SAFETY 34).
             commits_at_once = not (group.members or self.state.wal.disk.holds_commits)
             if commits_at_once:
                 group.committed = last
-                if not group.receivers:
+                if not group.receivers:  # otherwise learners still need the write
                     continue
             if len(positions) == len(part.shards):
                 share = part
@@ -195,7 +199,7 @@ class Primary:
                 waits[group] = last
 
     def _split_by_group(self, shards: Sequence[int]) -> Mapping[ReplicaGroup | None, Sequence[int]]:
-        """Return the positions in `shards` that belong to each group."""
+        """Return the positions in `shards` that belong to each group. Shards without a group are listed under None."""
         group_of = self.group_of
         if len(shards) == 1:
             return {group_of[shards[0]]: (0,)}
@@ -215,7 +219,7 @@ class Primary:
         In-sync backups have every earlier write before this one arrives. A learner may not have been sent the base yet.
         """
         for group, positions in self._split_by_group(short.shards).items():
-            if group is None or not any(short.bases[at] for at in positions):
+            if group is None or not any(short.bases[at] for at in positions):  # none of its rows is a suffix
                 continue
             if self._may_lack_bases(group):
                 self.state.counters["appends sent whole to learners"] += 1
@@ -231,6 +235,7 @@ class Primary:
         shards = [shard for shard, _ in rows]
         keys = [key for _, key in rows]
         versions = self.next_versions(shards)
+        # These writes have no client, so the fields for its batch and watermark carry the kind and the cause.
         mark = wire.FOR_QUOTA if is_for_quota else 0
         self.write({}, WritesPart(SYSTEM, kind, mark, None, shards, versions, keys, [None] * len(rows)))
 
@@ -271,22 +276,25 @@ class Primary:
             if not group.pending:
                 self.commits.uncommitted_groups += 1
             seqs = tuple([state.peers.send_batch(peer, packed) for peer in group.receivers])
-            group.pending.append((self.counter, seqs))
+            group.pending.append((self.counter, seqs))  # it commits all writes to the group up to this counter
             if group.suffixes:
                 self._record_omitted(group)
             writes = [part for part in group.parts if type(part) is WritesPart]
             if writes:
-                state.storage.tails.keep(group.source, self.counter, writes)
+                state.storage.tails.keep(group.source, self.counter, writes)  # for a takeover, until they commit
             else:
                 for peer in group.receivers:
-                    state.peers.outgoing[peer].record_notice()
+                    state.peers.outgoing[peer].record_notice()  # so that such batches cannot starve the writes
             group.parts = []
             if not group.members:
                 self.commits.advance(group)  # a sole replica commits immediately
         self._dirty.clear()
 
     def _record_omitted(self, group: ReplicaGroup) -> None:
-        """Count the values that the group's last batch has shortened against the windows of its streams."""
+        """Count the values that the group's last batch has shortened against the windows of its streams.
+
+        The batch carries only the suffixes of appends, but the tails hold their whole values until it commits.
+        """
         size = 0
         for at, short in group.suffixes.items():
             whole = group.parts[at]
@@ -303,9 +311,9 @@ class Primary:
         """
         for shard, version in unlogged:
             group = self.group_of_committed(shard, version)
-            if group is not None and version > self.bases[shard]:
+            if group is not None and version > self.bases[shard]:  # not from an earlier epoch
                 group.committed = version - self.bases[shard] - 1
-                self._dirty[group] = None
+                self._dirty[group] = None  # the flush queues a batch whose commit covers these writes again
         self.flush()
 
     # --- leases ----------------------------------------------------------------------------------------------------
@@ -355,6 +363,7 @@ class Primary:
         now_ms = self.state.now_ms
         if now_ms < group.until_ms:
             return True
+        # The group needs grants from after the latest change of any of its shards. An older one may cover this shard.
         if now_ms < self.state.peers.leases.until_ms(group.members, self.state.map.shards[shard].changed):
             return True
         self.state.counters["lease expiries"] += 1
@@ -368,10 +377,11 @@ class Primary:
         entries = self.state.map.shards
         boot = self.state.boot
         for shard in set(shards):
+            # The shard is unknown, has another primary, or is not to be served by any node.
             if shard >= len(entries) or entries[shard].primary != boot or entries[shard].withheld:
                 continue
             group = self.group_of[shard]
-            if shard in self.fenced:
+            if shard in self.fenced:  # a newer epoch exists, in which this node may not be the primary
                 continue
             if group is None or group.until_ms == float("-inf"):
                 return True
@@ -396,7 +406,7 @@ class Primary:
         if shard not in self.active:
             return
         self._orphan_tail(shard)
-        self.state.cache_leases.end_generation()
+        self.state.cache_leases.end_generation()  # recalls all keys that clients cache (SAFETY 65)
         self.active.discard(shard)
         self.deactivated.add(shard)
         self.fenced.add(shard)
@@ -428,7 +438,7 @@ class Primary:
         its entries.
         """
         if not shards.isdisjoint(self.active):
-            self.state.cache_leases.end_generation()
+            self.state.cache_leases.end_generation()  # recalls all keys that clients cache (SAFETY 65)
         self.deactivated |= shards & self.active
         self.active -= shards
         self.fenced -= shards
@@ -453,13 +463,16 @@ class Primary:
         self.commits.abandon(group)
 
     def activate(self, shard: int, term_start: int) -> None:
-        """Start serving `shard`, which has been reconciled under its current epoch."""
+        """Start serving `shard`, which has been reconciled under its current epoch.
+
+        `term_start` is the map version since which this node has been its primary without interruption (SAFETY 19).
+        """
         state = self.state
         entry = state.map.shards[shard]
         backups = tuple(sorted(boot for boot in entry.replicas if boot != state.boot))
         learners = tuple(sorted(entry.learners))
         group = self._open.get((backups, learners))
-        if group is None or group.joined:
+        if group is None or group.joined:  # a learner that has joined would count as a replica without this shard
             self._sources -= 1
             group = ReplicaGroup(backups, learners, self._sources)
             self._open[backups, learners] = group
@@ -468,7 +481,7 @@ class Primary:
         group.changed = max(group.changed, entry.changed)
         self.group_of[shard] = group
         self.bases[shard] = entry.epoch << wire.COUNTER_BITS
-        if not self.counter:
+        if not self.counter:  # this is the only active shard, so the counter starts afresh
             # Any time that the manager has sent is later than the end of an earlier cluster, so it need not be
             # accurate.
             self.counter = first_counter(state.clock.estimate(state.now_ms), state.map.version, entry.epoch)

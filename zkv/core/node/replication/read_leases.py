@@ -64,7 +64,7 @@ class ReadLeases:
     def tick(self, primaries: Collection[int]) -> float:
         """Request leases from `primaries` while clients read from this node. Return the time of the next tick."""
         state = self.state
-        if state.now_ms >= self._renew_until_ms:
+        if state.now_ms >= self._renew_until_ms:  # no client has read here recently
             return float("inf")
         interval_ms = state.settings.lease_ms / 5
         for primary in primaries:
@@ -113,7 +113,7 @@ class ReadLeases:
         reply.versions = [0] * len(keys)
         reply.values = None
         reply.entries = [ABSENT] * len(keys)
-        first: dict[int, int] = {}
+        first: dict[int, int] = {}  # a cache for `is_committed`
         # Only the primary expires entries (SAFETY 28). Without cluster time, any entry with a TTL may be expiring.
         near_ms = state.cluster_ms + EXPIRY_MARGIN_MS if state.cluster_ms else float("inf")
         for position, (shard, key) in enumerate(zip(reply.shards, keys, strict=True)):
@@ -122,6 +122,7 @@ class ReadLeases:
             expires_ms = expires_ms_of(entry)
             may_read = self.is_in_sync(shard) if stale else self.may_read(shard)
             is_expiring = 0 < expires_ms <= near_ms
+            # An entry with a location has its value on disk. Only the primary reads it back for a client.
             is_shown = may_read and location_of(entry) is None and not is_expiring
             if is_shown and not stale:  # a prepared write may already have been decided (SAFETY 45)
                 is_shown = not store.locks.blocks(shard, key, writes=False)
@@ -170,7 +171,7 @@ class ReadLeases:
         The backup gets no lease while it may lack a write that was acknowledged early.
         """
         state = self.state
-        if state.now_ms < self.early_ack_ms + EARLY_ACK_PAUSE_MS:
+        if state.now_ms < self.early_ack_ms + EARLY_ACK_PAUSE_MS:  # the next early write would need a recall
             return
         groups = [
             group
@@ -204,6 +205,7 @@ class ReadLeases:
 
     def on_return(self, sender: int, token: int) -> None:
         """Record that a backup has given back its read leases up to the one with `token`."""
+        # The return of an older lease does not count, because the backup may hold a newer one.
         if self._tokens.get(sender) == token and self._granted_until_ms.pop(sender, None) is not None:
             self.state.counters["read leases returned"] += 1
 

@@ -160,6 +160,7 @@ class Takeovers:
         if self.running:
             self.state.timer.request()  # any acknowledgement may complete a takeover
             waits_ms = [takeover.wait_until_ms for takeover in self.running.values() if takeover.wait]
+            # A wait for caches that has not begun counts as 0, which the next line ignores like any past time.
             waits_ms += [takeover.caches_until_ms or 0.0 for takeover in self.running.values()]
             due_ms = min((self._retry_ms, *(ms for ms in waits_ms if ms > self.state.now_ms)))
         if self.unreported:
@@ -174,6 +175,7 @@ class Takeovers:
         if not self.running or state.now_ms < self._retry_ms:
             return
         rtt_ms = 0.0
+        # Ask the replicas for the tails that are missing, and the possible holders of leases to confirm the epoch.
         for message_type, field in ((TailPull, "lacking"), (Fence, "wait")):
             by_peer: dict[int, list[Takeover]] = defaultdict(list)
             for takeover in self.running.values():
@@ -224,6 +226,7 @@ class Takeovers:
             return
         loading = self.state.storage.stale.loading
         for takeover in self.running.values():
+            # Reconcile once, when all tails have arrived and any adopted stale copy has been loaded (SAFETY 67).
             if takeover.resent is None and not takeover.lacking and takeover.shard not in loading:
                 self.reconcile(takeover)
         self._send_lacking()
@@ -257,7 +260,7 @@ class Takeovers:
                 missing = [row for row in rows if row.version > position]
                 assert missing and missing[-1].version == best, f"the tail of shard {shard} does not reach its position"
                 self._resend[peer].append(MissingRows(shard, takeover.epoch, missing))
-                takeover.resent[peer] = 0
+                takeover.resent[peer] = 0  # `_send_lacking` replaces this with the number of its batch
         takeover.rows.clear()
 
     def adopt(self, shard: int, rows: Sequence[Row]) -> None:
@@ -276,7 +279,7 @@ class Takeovers:
 
     def _is_acked(self, takeover: Takeover) -> bool:
         """Return whether every replica has confirmed under the new epoch that it holds all entries."""
-        if takeover.resent is None:
+        if takeover.resent is None:  # the tails have not been reconciled yet
             return False
         outgoing = self.state.peers.outgoing
         return all(outgoing[peer].acked >= seq for peer, seq in takeover.resent.items())
@@ -286,7 +289,10 @@ class Takeovers:
         return not takeover.wait or self.state.now_ms >= takeover.wait_until_ms
 
     def has_outlasted_caches(self, takeover: Takeover) -> bool:
-        """Return whether the node leases of former primaries have ended. The other waits must be over."""
+        """Return whether the node leases of former primaries have ended. The other waits must be over.
+
+        Clients serve cached keys under such leases. The first call fixes the end of this wait (SAFETY 65).
+        """
         if takeover.caches_until_ms is None:
             takeover.caches_until_ms = self.state.peers.cache_notices.leases_end_ms()
             if takeover.caches_until_ms > self.state.now_ms:
@@ -294,6 +300,7 @@ class Takeovers:
         return self.state.now_ms >= takeover.caches_until_ms
 
     def _activate(self, shards: list[int]) -> None:
+        """Commit everything that was reconciled, start serving `shards`, and queue the announcements (SAFETY 17)."""
         state = self.state
         primary = self.primary
         for shard in shards:
@@ -301,6 +308,7 @@ class Takeovers:
             position = state.storage.store.positions[shard]
             state.storage.store.committed[shard] = position
             primary.activate(shard, primary.term_start[shard])
+            # Resume the expiries and trims that came due while this node did not serve the shard.
             state.storage.store.expiry.unpark(shard)
             state.storage.store.collections.trims.wheel.unpark(shard)
             self.activated[shard] = takeover.epoch
@@ -321,7 +329,7 @@ class Takeovers:
             for shard in self._notices:
                 grouped[self.primary.group_of[shard]].append(shard)
             for group, shards in grouped.items():
-                if group is None:
+                if group is None:  # the shard has been given up since its activation
                     continue
                 epochs, positions = ([column[shard] for shard in shards] for column in (self.activated, self._notices))
                 self.primary.notify(group, ActivePart(shards, epochs, positions))

@@ -45,7 +45,7 @@ class Chores:
         cost = 0
         while self._queue and cost < STEP_COST:
             portion = next(self._queue[0], None)
-            if portion is None:
+            if portion is None:  # the chore has finished
                 self._queue.popleft()
                 self._finished += 1
             cost += portion or 1

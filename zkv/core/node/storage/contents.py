@@ -118,7 +118,7 @@ class StoreContents:
 
     def entries(self, shards: Sequence[int], keys: Iterable[Any]) -> list[StoredEntry]:
         """Return `entry` for columns of shards and keys."""
-        if self.copier.layered or self.copier.split:
+        if self.copier.layered or self.copier.split:  # some tables may not be plain dicts
             return self._look_up(shards, list(keys))[1]
         tables: Sequence[Any] = picker(shards)(self.tables)
         return list(map(dict.get, tables, keys, repeat(ABSENT)))
@@ -195,9 +195,9 @@ class StoreContents:
         if is_tombstone(entry):
             return 0
         size = ENTRY_BYTES + size_of(key) + size_of_stored(entry)  # a TTL does not count
-        if type(entry) is tuple:
+        if type(entry) is tuple:  # a large value in memory counts as if it were spilled
             return size - surplus_of(entry)
-        if key in self.collections.anchors.get(shard, ()):
+        if key in self.collections.anchors.get(shard, ()):  # it may be the header of a collection
             size += self.collections.quota_size(shard, self.collections.live_anchor(shard, key))
         return size + spilled_length(entry) if self.spilled_bytes else size
 
@@ -210,6 +210,7 @@ class StoreContents:
 
     def estimate_wal_bytes(self) -> int:
         """Estimate the size of all entries as WAL records."""
+        # The last key of each table stands for the type of all its keys.
         more = sum(len(table) * MEMORY_OVERHEAD_BYTES[type(next(reversed(table)))] for table in self.tables if table)
         more += self.ledger.index_bytes
         return max(0, self.bytes - more - (EXPIRY_BYTES - 8) * self.expiry.count) + self.spilled_bytes

@@ -79,10 +79,10 @@ class TableCopy:
 
     def extend(self, keys: Sequence[Key], entries: Sequence[StoredEntry]) -> int:
         """Add a portion of the table, and return the cost of that."""
-        if self.undo_log is None:
+        if self.undo_log is None:  # a copy of the keys only
             self._keys.append(keys)
             return 1
-        if self.undo_log:
+        if self.undo_log:  # some entries have changed since the request, and their former ones are taken
             return self._add_rows(zip(keys, map(self.undo_log.pop, keys, entries), strict=True))
         self._keys.append(keys)
         self._entries.append(entries)
@@ -95,6 +95,7 @@ class TableCopy:
         self.is_complete = True
 
     def _add_rows(self, rows: Iterable[tuple[Key, StoredEntry | None]]) -> int:
+        """Add the rows as one portion, and return the cost. An entry of None means that the key was missing."""
         changes = dict(rows)
         self._keys.append(tuple(filter(changes.get, changes)))
         self._entries.append(tuple(filter(None, changes.values())))
@@ -165,6 +166,7 @@ class Copier:
         return copy
 
     def _begin(self, shard: int, *, with_entries: bool, has_time: bool) -> TableCopy:
+        """Copy a small table at once. Otherwise return an incomplete copy, which the shard's next round fills."""
         table = self._tables[shard]
         if has_time and fits_into_step(len(table)):
             return self.copy_of(table, table.values() if with_entries else None)
@@ -179,6 +181,7 @@ class Copier:
         return copy
 
     def _round(self, shard: int, table: LayeredTable, copies: list[TableCopy]) -> Chore:
+        """Fill all `copies` in one pass over the frozen table. Copies that are requested later need another round."""
         if shard in self._waiting and self._waiting[shard][1] is copies:
             del self._waiting[shard]
         needs_entries = bool(table.undo_logs)
@@ -218,6 +221,7 @@ class Copier:
         self._splitting.discard(shard)
 
     def _rebuild(self, shard: int, table: LayeredTable) -> Chore:
+        """Move the entries to a new table, which is split if it is large, and free the old one."""
         copy: BaseTable = SplitDict() if len(table) > split_dict.SPLIT_KEYS else new_table()
         table.freeze()
         for rows in portions(table.base.items()):
@@ -239,6 +243,7 @@ class Copier:
         return table
 
     def _release(self, shard: int, table: LayeredTable) -> Chore:
+        """Apply the writes that arrived while the table was frozen. Its last user removes the `LayeredTable`."""
         yield from table.thaw()
         table.users -= 1
         self.layered -= 1

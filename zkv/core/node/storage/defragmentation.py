@@ -30,7 +30,7 @@ def defragment(store: Store) -> Iterator[int]:
         yield from (0 for _ in store.chores.catch_up())
         for keys in copy.take_portions():
             keys.reverse()
-            while keys and store.copier.count_in_use(shard) == 1:
+            while keys and store.copier.count_in_use(shard) == 1:  # the one copy is this function's own
                 yield _move(store, shard, keys)
             yield 0
         yield from (0 for _ in store.ledger.shrink(shard))

@@ -37,7 +37,7 @@ class DroppedTombstones:
                 table = tables[shard] = array("Q", [0]) * (_FIELDS * slots)
             at = _FIELDS * (digest % slots)
             last = table[at + 1]
-            if table[at] != digest:
+            if table[at] != digest:  # another key had the slot, and its version joins the bound for all others
                 table[at] = digest
                 table[at + 1] = version
                 if last > table[at + 2]:

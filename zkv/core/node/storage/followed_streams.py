@@ -60,6 +60,7 @@ class FollowedStreams:
         self._record_versions[shard] = new_version
 
     def _compare(self, shard: int, record_version: int) -> None:
+        """Invalidate a shard's notes if its record has an unexpected version, as after a write by another primary."""
         if self._record_versions.get(shard) != record_version:
             self._record_versions[shard] = record_version
             self._gaps[shard] += 1

@@ -47,7 +47,7 @@ def _summary_of(entry: StoredEntry) -> bytes | tuple[int, int, int, int]:
     """Return what a digest covers of an entry. That is the same whether a large value is in memory or spilled."""
     if isinstance(entry, tuple):
         packed = wire.pack(entry[1])
-        return entry[0], entry[2], len(packed), checksum(packed)
+        return entry[0], entry[2], len(packed), checksum(packed)  # version, expiry, length and checksum
     location = location_of(entry)
     if location is not None:
         return version_of(entry), expires_ms_of(entry), location.length, location.check

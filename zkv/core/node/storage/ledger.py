@@ -205,6 +205,7 @@ class Ledger:
         if grown is not None and grown not in self.accounts and 2 * self._counts.get(grown, 0) > entries:
             self._set_unlisted(grown)
         elif self.unlisted is not None:
+            # The number of listed keys follows from the memory of the lists.
             listed = (self.index_bytes - LIST_BYTES * sum(map(len, self._lists.values()))) // LISTED_KEY_BYTES
             if self._store.count_keys() - listed < MIN_UNLISTED_SHARE * entries:
                 self._set_unlisted(None)
@@ -299,6 +300,7 @@ class Ledger:
         if namespace in self.accounts:
             for key in keys:
                 self._measure(namespace, shard, key)
+        # The count has just passed a multiple of `REVIEW_KEYS`.
         if self._counts[namespace] % REVIEW_KEYS < len(keys):
             self.review(namespace)
 
@@ -356,6 +358,7 @@ class Ledger:
                 self._measure(namespace, shard, key)
 
     def _measure(self, namespace: str, shard: int, key: Key) -> None:
+        """Bring the size of a listed key up to date, and apply the difference to its namespace's account."""
         keys = self._lists.get(shard, _NO_KEYS).get(namespace)
         # A key that is not listed yet is measured when it is.
         if keys is None:
@@ -363,6 +366,7 @@ class Ledger:
         former = keys.get(key)
         if former is None:
             return
+        # The published messages of gateways have a room of their own (SAFETY 60).
         is_exempt = type(key) is bytes and _holds_messages(self._store, shard, key)
         size = 0 if is_exempt else self._store.quota_size_of(shard, key)
         if size == former:
@@ -410,6 +414,7 @@ class Ledger:
                 account.own_keys -= keys
         lists = self._lists.pop(shard, None)
         if lists:
+            # This subtracts all lists from `optional_bytes`, so the next line adds back those of tracked namespaces.
             self._grow(_OPTIONAL, -_size_of(lists.values()))
             self.optional_bytes += _size_of([lists[name] for name in lists.keys() & self.accounts.keys()])
             self._store.chores.add(self._free_cleared(lists))
@@ -424,7 +429,7 @@ class Ledger:
 
     def _request_pass(self, namespace: str) -> None:
         """Have the keys that a namespace already has listed and measured."""
-        if not self._in_pass and not self._waiting:
+        if not self._in_pass and not self._waiting:  # otherwise the chore is already queued
             if not self._store.count():
                 return
             self._store.chores.add(self._take_turn(self._run_passes()))

@@ -85,6 +85,7 @@ class Claim:
         return self._writes_into(other) or other._writes_into(self)
 
     def _writes_into(self, other: Claim) -> bool:
+        """Return whether this claim writes a key that `other` has locked in any way."""
         if not (self.writes.isdisjoint(other.reads) and self.writes.isdisjoint(other.writes)):
             return True
         return any(self.writes_between(*bounds) for bounds in other.ranges)
@@ -263,7 +264,7 @@ class Locks:
             self.by_shard.setdefault(shard, {})[key] = lock
             if shard in self._indexes:
                 self._indexes[shard].add(lock)
-        elif former is not None:
+        elif former is not None:  # the record or intent is deleted
             del self.by_shard[shard][key]
             if not self.by_shard[shard]:
                 del self.by_shard[shard]
@@ -365,6 +366,6 @@ class Locks:
         transactions = self.by_shard.get(shard, {}).values()
         if len(transactions) <= MAX_UNINDEXED:
             return filter(_HAS_LOCKS, transactions)
-        if shard not in self._indexes:
+        if shard not in self._indexes:  # built on first use; `update` then maintains it
             self._indexes[shard] = KeyIndex(transactions)
         return dict.fromkeys(self._indexes[shard].find(keys))

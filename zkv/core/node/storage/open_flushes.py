@@ -117,10 +117,10 @@ class OpenFlushes:
 
     def before_write(self, part: WritesPart, updated: Container[Key]) -> None:
         """Record writes that are about to be applied. They update the keys in `updated`, and replace the others."""
-        if not (updated or self._bytes):
+        if not (updated or self._bytes):  # there is no origin to record, and none to forget
             return
         for shard, key, value in zip(part.shards, part.keys, part.values, strict=True):
-            if key in updated and not is_header(value):
+            if key in updated and not is_header(value):  # a header holds its own origin, the generation
                 self._record_update(shard, key)
             else:
                 self._forget(shard, key)
@@ -130,6 +130,7 @@ class OpenFlushes:
             self._bytes -= _size_of_origins([key])
 
     def _record_update(self, shard: int, key: Key) -> None:
+        """Remember the origin of a key that is about to be updated, if an open flush may have to delete it."""
         if key in self._origins[shard] or is_tombstone(self._store.entry(shard, key)):
             return
         origin = self.origin_of(shard, key)

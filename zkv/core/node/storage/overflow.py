@@ -162,16 +162,16 @@ class Overflow:
                     continue
                 entry = store.entry(shard, key)
                 count += 1
-                if version_of(entry) != version:
+                if version_of(entry) != version:  # the value has been overwritten since
                     continue
                 packed = wire.pack(value)
                 at = _find(packed, body, at)
                 location = WalLocation(segment, begin + at, len(packed), checksum(packed))
                 at += len(packed)
                 stub = spilled_entry(version, expires_ms_of(entry), location)
-                if isinstance(entry, tuple):
+                if isinstance(entry, tuple):  # the value is in memory
                     self._mark_spillable((shard, key), stub)
-                    if type(record) is WritesPart:
+                    if type(record) is WritesPart:  # a new write counts as an access, but compaction does not
                         spillable.move_to_end((shard, key))
                 else:
                     self.store.exchange(shard, key, stub)  # compaction has moved the spilled value
@@ -209,13 +209,13 @@ class Overflow:
             if store.bytes + HELD_BYTES * len(spillable) <= max_bytes:
                 break  # enough has been spilled
             name, stub = spillable.popitem(last=False)
-            if name in self._pinned:
+            if name in self._pinned:  # a waiting request needs this value
                 pinned.append((name, stub))
                 continue
             left -= 1
             self.spillable_bytes -= _freed_by(stub)
             entry = store.entry(*name)
-            if isinstance(entry, tuple) and entry[0] == version_of(stub):
+            if isinstance(entry, tuple) and entry[0] == version_of(stub):  # otherwise the item is stale
                 store.exchange(*name, stub[: -_FREED.size])
         spillable.update(pinned)
         self.is_behind = not left
@@ -316,6 +316,7 @@ class Overflow:
         return any(location.segment <= self._deleted_segment for location in locations)
 
     def _read(self, entry: bytes) -> _Reading:
+        """Return the read of a spilled entry, and queue it for the runtime unless it is already in progress."""
         if entry not in self._readings:
             self._wanted.append(entry)
         return self._readings[entry]
@@ -340,9 +341,10 @@ class Overflow:
         whole = with_content(entry, location, content)
         if whole is not None:
             self._store_value(entry, whole, reading)
-        elif location.segment >= self.oldest_segment:
+        elif location.segment >= self.oldest_segment:  # the segment must still exist, so the WAL is damaged
             self.damage = location
         else:
+            # The segment was retired after the lookup, and may have been deleted. That is no damage.
             self._deleted_segment = max(self._deleted_segment, location.segment)
         for request in reading.requests:
             request.left -= 1
@@ -350,9 +352,10 @@ class Overflow:
                 self._ready.append(request)
 
     def _store_value(self, entry: bytes, whole: StoredEntry, reading: _Reading) -> None:
+        """Give the value of the spilled `entry` to its readers. `whole` is that entry with its value."""
         self.fetched += 1
         for shard, key in {request.lacking[entry] for request in reading.requests}:
-            if self.store.entry(shard, key) == entry:
+            if self.store.entry(shard, key) == entry:  # it was neither overwritten nor moved during the read
                 self.store.exchange(shard, key, whole)
                 self._mark_spillable((shard, key), entry)
                 self._spillable.move_to_end((shard, key))
@@ -376,7 +379,7 @@ class Overflow:
             is_first = False
             held = self._ready.popleft()
             yield held.queued
-            self._waiting_bytes -= len(held.queued.frame)
+            self._waiting_bytes -= len(held.queued.frame)  # the caller has handled the request by now
             self._reading_bytes -= held.bytes
             for name in held.names:
                 self._pinned[name] -= 1

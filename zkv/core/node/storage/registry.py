@@ -237,8 +237,9 @@ class Registry:
             added = self.members.apply(shard, changes)
         if added > 0:
             self.created += added
-            if self.created % REVIEW_KEYS < added:
+            if self.created % REVIEW_KEYS < added:  # it has just passed a multiple of `REVIEW_KEYS`
                 self._ledger.review()
+        # This is 1 if the anchor was created, and -1 if it was deleted.
         anchors = changes.count((anchor, True)) - changes.count((anchor, False))
         overhead = KEY_BYTES * added + ANCHOR_BYTES * anchors
         self._resize(shard, anchor, grown_bytes + overhead)
@@ -298,13 +299,14 @@ class Registry:
         header = header_in(self._entry_of(shard, name))
         named = None if header is None else member_prefix(shard, header.generation)
         former = self._live[shard].get(name)
-        if named == former:
+        if named == former:  # the same generation, but a stream may be due for trimming at another time
             if named is not None and header is not None and header.kind == STREAM:
                 self.trims.set(shard, named, header.cursor)
             return
         if former is not None:
             self._end_life(shard, name)
             self._list_as_garbage(shard, former, name)
+        # If the anchor has not arrived yet, as in a backfill, `_add_anchor` calls this again.
         if named is not None and self._names[shard].get(named) == name:
             self._live[shard][name] = named
             self._unlist_as_garbage(shard, named, name)
@@ -322,7 +324,7 @@ class Registry:
     def _end_life(self, shard: int, name: Key) -> None:
         """Remove the live generation of a collection from `_live`."""
         anchor = self._live[shard].pop(name)
-        self.trims.set(shard, anchor, 0)
+        self.trims.set(shard, anchor, 0)  # cancels its trimming
         self._streams[shard].discard(anchor)
         for index in (self._queues, self._grouped):
             self._index(index, shard, name, anchor, exists=False)
@@ -334,7 +336,7 @@ class Registry:
         name = self._names[shard][anchor] = value_of(self._entry_of(shard, anchor))
         self.trims.set(shard, anchor, 0)  # it may still be scheduled from before its shard was cleared
         add_to(self.anchors.setdefault(shard, {}), name, 1)
-        self._list_as_garbage(shard, anchor, name)
+        self._list_as_garbage(shard, anchor, name)  # until the next line finds a header that names it
         self._follow_header(shard, name)
 
     def _remove_anchor(self, shard: int, anchor: bytes) -> None:

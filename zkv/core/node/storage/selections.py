@@ -42,7 +42,7 @@ def matching(prefix: Any, keys: Collection[Any]) -> list[Any]:
         found = [key for key in keys if type(key) is kind and key.startswith(prefix)]
     if not found:
         return found
-    hidden = hidden_from(prefix)
+    hidden = hidden_from(prefix)  # the beginnings of the keys that such a scan must not show
     if not hidden:
         return found
     return [key for key in found if not key.startswith(hidden)]

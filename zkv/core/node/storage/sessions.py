@@ -134,6 +134,7 @@ class BatchRecord:
 
     def of_shards(self, shards: Container[int]) -> SessionPart | None:
         """Return the stored operations on `shards` as one part, or None if there are none."""
+        # A row is (index, shard, version, result). Keying by index removes the duplicates of re-sent tails.
         picked = {row[0]: row for part in self.parts for row in part.rows() if row[1] in shards}
         return SessionPart.of_rows(list(picked.values())) if picked else None
 
@@ -192,6 +193,7 @@ class BatchRecord:
     def drop_results(self) -> None:
         """Drop the results, but remember which writes were executed."""
         self.parts = [part._replace(results=None) for part in self.parts]
+        # Those without a value are kept.
         self.noop_results = {index: noop for index, noop in self.noop_results.items() if noop.result is None}
         self.results_dropped = True
         self._by_index = None
@@ -340,7 +342,7 @@ class Sessions:
     ) -> None:
         """Store the results of replicated writes. Every replica calls this."""
         session = self.open(client, watermark, now_ms)
-        if batch < session.watermark:
+        if batch < session.watermark:  # the client will never retry this batch
             return
         record = session.record(batch)
         record.add(wire.new_tuple(SessionPart, (indices, shards, versions, results)))
@@ -398,6 +400,7 @@ class Sessions:
             return
         self._with_results.clear()
         for (name, record), size in zip(kept, sizes, strict=True):
+            # Keep the results if enough were dropped, or if they are popped items, which exist nowhere else.
             if self._results_bytes <= RESULTS_BYTES // 2 or record.has_popped:
                 self._with_results.append(name)
             else:
@@ -450,7 +453,7 @@ class Sessions:
         for client, session in list(self._table.items()):
             silent_ms = now_ms - session.seen_ms
             if silent_ms < min(SILENT_MS, self.ttl_ms):
-                break
+                break  # the table is ordered by last use
             if silent_ms >= self.ttl_ms:
                 self.popped_bytes -= self._table.pop(client).popped_bytes
                 self._shares.add(session.user, -1)

@@ -145,13 +145,16 @@ class Storage:
         store = self.store
         self._wal.add(part)
         self.history.prepare_append(store.positions)
+        # The primary's own writes have no client. Their batch is the kind of event, and their watermark the cause.
         is_garbage = part.client == SYSTEM and part.watermark == wire.GARBAGE
+        # Garbage is removed without leaving tombstones (SAFETY 51).
         if is_garbage and (self._erase_ranges(part) or store.try_erase(part.shards, part.keys)):
             store.positions.update(zip(part.shards, part.versions, strict=True))
             self.history.add(part, sum(map(len, part.keys)))
             return
         members = store.collections.created
         size = store.apply(part.shards, part.keys, part.versions, part.values, part.expiries)
+        # If cleanup is behind, new members and expiries add to the work that it owes (see `debts`).
         if store.collections.created != members:
             self.debts.charge_members(store.collections.created - members)
         if part.expiries:
@@ -188,7 +191,7 @@ class Storage:
         if not rows:
             return False
         shards, versions, keys = _pick(rows, writes.shards, writes.versions, writes.keys)
-        self.store.drop_tombstones(shards, versions, keys)
+        self.store.drop_tombstones(shards, versions, keys)  # no table may keep the tombstone of a range key
         for shard, key in zip(shards, keys, strict=True):
             members = self.store.erase_range(shard, *bounds_of(key))
             self.overflow.forget_cleared(shard, members)
@@ -220,7 +223,7 @@ class Storage:
         self.store.positions.update(zip(part.shards, part.versions, strict=True))
 
     def restore(self, record: Entries) -> None:
-        """Load entries from the WAL into the store."""
+        """Load entries from the WAL into the store, without logging them or changing the positions."""
         self.store.replace(record.shards, record.keys, record.versions, record.values, record.expiries)
         if None in record.values:
             self._erase_ranges(record)
@@ -249,6 +252,7 @@ class Storage:
             self._schedule_drop(len(deletes))
 
     def _track_removals(self, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]) -> None:
+        """Queue tombstones to which no condition can refer, such as those of expired and evicted entries."""
         self.tombstones.add_removed(self._context.now_ms, shards, versions, keys, here=self._is_primary_of(shards[0]))
         self._schedule_drop(len(keys))
 
@@ -287,7 +291,7 @@ class Storage:
         taken = self.store.apply_chunk(part.shard, part.keys, part.versions, part.values, part.expiries)
         if None in part.values:
             self._track_deletes([part.shard] * len(taken), *_pick(taken, part.versions, part.keys, part.values))
-        if not part.keys:
+        if not part.keys:  # an empty chunk ends the backfill, which replaces the stale copy (SAFETY 67)
             self.stale.sealed[part.shard] = part.epoch
             self.drop_stale(part.shard)
 
@@ -345,7 +349,7 @@ class Storage:
         shard, keys, is_last = record
         if keys:
             shards = [shard] * len(keys)
-            versions = [1] * len(keys)
+            versions = [1] * len(keys)  # any version will do, because the tombstones are dropped at once
             self.store.replace(shards, keys, versions, [None] * len(keys), None)
             self.store.drop_tombstones(shards, versions, keys)
             self.overflow.forget_cleared(shard, keys)
@@ -376,6 +380,7 @@ class Storage:
     def _on_freed(
         self, shard: int, copy: MemoryCopy | None, keys: Sequence[Any], entries: Sequence[StoredEntry], size: int
     ) -> None:
+        """Take a portion of a cleared table, and add it to the stale copy in memory if there is one."""
         self.overflow.forget_cleared(shard, keys)
         if copy is not None:
             copy.add(keys, entries, size)
@@ -415,7 +420,7 @@ class Storage:
             session = self.sessions.open(client, watermark, self._context.now_ms)
             for batch, indices, shards, versions, results, told in records:
                 rows = SessionPart(indices, shards, versions, results or None).rows()
-                kept = [row for row in rows if row[1] in ours]
+                kept = [row for row in rows if row[1] in ours]  # by each row's shard
                 if kept and batch >= session.watermark:
                     columns = SessionPart.of_rows(kept)
                     self.sessions.remember(

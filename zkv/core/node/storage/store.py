@@ -87,7 +87,11 @@ class Store(StoreContents):
         values: Sequence[Any],
         expiries: Sequence[int] | None = None,
     ) -> int:
-        """Apply columns of writes, in counter order, and advance the positions. Return the size of the new entries."""
+        """Apply columns of writes, in counter order, and advance the positions. Return the size of the new entries.
+
+        A value of None is a delete. Expiries are in cluster time, and 0 or None means never. The branches differ only
+        in speed.
+        """
         if len(keys) == 1:
             version = versions[0]
             value = values[0]
@@ -120,11 +124,14 @@ class Store(StoreContents):
         """Do what `apply` does for writes that begin with members of one generation, as those of a call do.
 
         The sizes of the generation and of the tombstones are updated once for all of these. A member has no expiry.
+
+        A *call* is an operation on a collection. It usually writes some members and then the collection's header.
         """
         shard = shards[0]
-        anchor = anchor_of(keys[0])
+        anchor = anchor_of(keys[0])  # the common prefix of the keys of the generation's members
         table = self.tables[shard]
         changes = []
+        # `live_bytes` and `dead_bytes` are the growth of the existing members and of the tombstones.
         count = size = live_bytes = dead_bytes = surplus = 0
         for key, value, entry in zip(keys, values, pack_entries(versions, values, expiries), strict=True):
             if type(key) is not bytes or not key.startswith(anchor):
@@ -145,6 +152,7 @@ class Store(StoreContents):
                 live_bytes -= key_bytes + size_of_stored(known)
             elif known is not None:
                 dead_bytes -= key_bytes + size_of_stored(known)
+            # Only a large entry is a tuple. It has a surplus over its spilled size, which no quota counts (SAFETY 60).
             if type(entry) is tuple or type(known) is tuple:
                 surplus += surplus_of(entry) - surplus_of(known or ABSENT)
             exists = value is not None
@@ -179,11 +187,11 @@ class Store(StoreContents):
         if are_many_deletes and self._try_delete(shards, keys, versions):
             return len(keys) * size_of_stored(ABSENT)
         tables = self.tables
-        fresh: list[Any] = []
+        fresh: list[Any] = []  # the keys that had no entry, not even a tombstone
         former: list[StoredEntry] = []
         entries = pack_entries(versions, values, expiries)
         replaced = self._replaced_by(shards, keys, values)
-        if expiries is None and not self.expiry.count:
+        if expiries is None and not self.expiry.count:  # the same loop as below, for a store without any TTL
             for shard, key, entry in zip(shards, keys, entries, strict=True):
                 table = tables[shard]
                 known = table.get(key)
@@ -210,15 +218,15 @@ class Store(StoreContents):
         for (shard, key), known in replaced.items():
             self._derive(shard, key, known)
         if self.collections.anchors:
-            self.collections.record_writes(shards, keys)
+            self.collections.record_writes(shards, keys)  # a write over a header may turn its members into garbage
         if fresh:
             self._record_new_keys(shards, keys, fresh)
-        if self.ledger.accounts:
+        if self.ledger.accounts:  # some namespace has a policy, so its size is kept exactly (SAFETY 60)
             self.ledger.measure_all(shards, keys)
         if self.spilled_bytes:
             self.spilled_bytes -= sum(map(spilled_length, former))
         size = size_of_all_packed(entries)
-        if size is None:
+        if size is None:  # some entries are too large to be packed, and only those can be among the largest
             sizes = list(map(size_of_stored, entries))
             size = sum(sizes)
             self.large_values.add_columns(shards, keys, sizes)
@@ -226,11 +234,14 @@ class Store(StoreContents):
         return size
 
     def _try_delete(self, shards: Sequence[int], keys: Sequence[Any], versions: Sequence[int]) -> bool:
-        """Give the keys tombstones if they are plain, distinct and all exist. Otherwise do nothing and return False."""
+        """Give the keys tombstones if they are plain, distinct and all exist. Otherwise do nothing and return False.
+
+        A plain key is neither a tuple key nor an internal one, so its delete changes no ordered index and no lock.
+        """
         if any_special(keys) or len(set(keys)) < len(keys):
             return False
         tables, former = self._look_up(shards, keys)
-        if has_tombstone(former):
+        if has_tombstone(former):  # a missing key reads as a tombstone too
             return False
         for table, key, tombstone in zip(tables, keys, pack_tombstones(versions), strict=True):
             table[key] = tombstone
@@ -244,7 +255,7 @@ class Store(StoreContents):
         if self.spilled_bytes:
             self.spilled_bytes -= sum(map(spilled_length, former))
         if self.collections.anchors:
-            self.collections.record_writes(shards, keys)
+            self.collections.record_writes(shards, keys)  # the members of a deleted header become garbage
         if self.ledger.accounts:
             self.ledger.measure_all(shards, keys)
         return True
@@ -289,10 +300,10 @@ class Store(StoreContents):
     def _count_tombstones(self, shards: Sequence[int], keys: Sequence[Any], sign: int) -> int:
         """Add the tombstones of keys to `tombstone_bytes` (`sign` 1) or subtract them (-1). Return their size."""
         totals = self.tombstone_bytes
-        shared_bytes, sizes = sizes_of_keys(keys)
+        shared_bytes, sizes = sizes_of_keys(keys)  # each key takes `shared_bytes` plus its item of `sizes`
         shared_bytes += _TOMBSTONE_BYTES
         all_bytes = shared_bytes * len(keys) + sum(sizes)
-        runs = runs_of(shards)
+        runs = runs_of(shards)  # None if the runs of equal shards are too short to save work
         if runs:
             remaining = iter(sizes)
             for shard, length in runs:
@@ -308,13 +319,13 @@ class Store(StoreContents):
 
     def _record_new_keys(self, shards: Sequence[int], keys: Sequence[Any], fresh: Sequence[Any]) -> None:
         """Record that `fresh`, which are among the written `keys`, have entered their tables."""
-        if not self.ledger.are_unlisted(fresh):
+        if not self.ledger.are_unlisted(fresh):  # some may belong to a namespace whose keys the ledger lists
             self.ledger.add_all(shards, keys)
         if len(fresh) < len(keys):
             shard_of = dict(zip(keys, shards, strict=True))
             shards = list(map(shard_of.__getitem__, fresh))
         self.key_counts.add_all(shards, fresh, 1)
-        if may_have_old_job(fresh):
+        if may_have_old_job(fresh):  # the keys of jobs in the format of zkv 0.1
             for shard in compress(shards, map(is_old_job, fresh)):
                 add_to(self.old_jobs, shard, 1)
 
@@ -328,7 +339,11 @@ class Store(StoreContents):
     def _replaced_by(
         self, shards: Sequence[int], keys: Sequence[Any], values: Sequence[Any]
     ) -> dict[tuple[int, Any], StoredEntry | None]:
-        """Return the entries that writes are about to replace, for those writes that may need `_derive`."""
+        """Return the entries that writes are about to replace, for those writes that may need `_derive`.
+
+        These are all writes if any is a delete or has a tuple key or an internal key, and otherwise those that replace
+        tombstones. None stands for a key without an entry.
+        """
         tables = self.tables
         if any_special(keys) or has_none(values):
             return {(shard, key): tables[shard].get(key) for shard, key in zip(shards, keys, strict=True)}
@@ -351,7 +366,7 @@ class Store(StoreContents):
         if is_record_key and not expires_ms and type(entry) is bytes:
             return self._record_internal(shard, key, version, value, entry, known)
         if self.collections.anchors:
-            self.collections.record_writes((shard,), (key,))
+            self.collections.record_writes((shard,), (key,))  # a write over a header may turn its members into garbage
         was_tombstone = shard in self.tombstone_bytes and known is not None and is_tombstone(known)
         involves_tombstone = value is None or was_tombstone
         # Of the other writes, only those to tuple keys, members and internal keys change an index or a lock.
@@ -372,14 +387,17 @@ class Store(StoreContents):
         if expires_ms:
             self.expiry.add(shard, key, expires_ms)
             self.bytes += EXPIRY_BYTES
-        if self.ledger.accounts:
+        if self.ledger.accounts:  # some namespace has a policy, so its size is kept exactly (SAFETY 60)
             self.ledger.measure(shard, key)
         return size
 
     def _record_internal(
         self, shard: int, key: bytes, version: int, value: Any, entry: StoredEntry, known: StoredEntry | None
     ) -> int:
-        """Conclude `_apply_one` for a small record or intent, which is in no namespace and in no index."""
+        """Conclude `_apply_one` for a small record or intent, which is in no namespace and in no index.
+
+        `entry` is already in the table, where it has replaced `known`. Return the size of `entry`.
+        """
         size = size_of_stored(entry)
         key_bytes = _KEY_OVERHEAD_BYTES + len(key)
         was_tombstone = False
@@ -414,7 +432,7 @@ class Store(StoreContents):
         if is_tuple(key):
             if exists != existed:
                 self.bytes += KEY_BYTES * self.index.update(shard, key, exists=exists)
-            if is_script(key):
+            if is_script(key):  # the scripts of gateways have a total of their own, which decides on their eviction
                 grown_bytes = self.size_of_entry(key, entry) if exists else 0
                 if former is not None and not was_tombstone:
                     grown_bytes -= self.size_of_entry(key, former)
@@ -430,7 +448,7 @@ class Store(StoreContents):
                 self.collections.record_surplus(shard, anchor_of(key), surplus)
             changes = [] if exists == existed else [(key, exists)]
             self.bytes += self.collections.update_members(shard, anchor_of(key), grown_bytes, changes)
-        elif is_internal(key):
+        elif is_internal(key):  # such as the record or intent of a transaction
             version, value, _ = unpack_entry(entry)
             self.locks.update(shard, key, version, value)
 
@@ -440,7 +458,7 @@ class Store(StoreContents):
             self.bytes -= EXPIRY_BYTES
 
     def _set(self, shard: int, key: str | bytes, entry: StoredEntry) -> None:
-        """Replace one entry."""
+        """Replace one entry and update all sizes and indexes, but not the shard's position."""
         table = self.tables[shard]
         known = table.get(key)
         self._account(shard, key, known, -1)
@@ -507,11 +525,12 @@ class Store(StoreContents):
         removed = [table.pop(key, None) if is_same else False for table, key, is_same in rows]
         shards, versions, keys = rows_where(removed, shards, versions, keys)
         self.bytes -= self._count_tombstones(shards, keys, -1)
+        # Members, records and intents need none of the bookkeeping below.
         are_external = [type(key) is str or not key.startswith(INTERNAL_PREFIXES) for key in keys]
         shards, versions, keys = rows_where(are_external, shards, versions, keys)
         if not keys:
             return
-        self.dropped.add_all(shards, keys, versions)
+        self.dropped.add_all(shards, keys, versions)  # so that transactions still detect these deletes (SAFETY 10)
         if self.ledger.index_bytes and not self.ledger.are_unlisted(keys):
             for shard, key in zip(shards, keys, strict=True):
                 self.ledger.remove(shard, key)
@@ -528,7 +547,7 @@ class Store(StoreContents):
         table = self.tables[shard]
         entries = pack_entries(versions, values, expiries)
         rows = range(len(keys))
-        inserted = self._insert(shard, keys, values, entries)
+        inserted = self._insert(shard, keys, values, entries)  # stores most new keys at once
         taken = list(compress(rows, inserted))
         for index in compress(rows, map(not_, inserted)):
             key = keys[index]
@@ -562,9 +581,9 @@ class Store(StoreContents):
         if len(set(keys)) < len(keys):
             return [False] * len(keys)
         are_new = list(map(not_, map(self.tables[shard].get, keys)))
-        if has_none(values):
+        if has_none(values):  # tombstones are left to the caller
             are_new = [is_new and value is not None for is_new, value in zip(are_new, values, strict=True)]
-        if not any_special(keys):
+        if not any_special(keys):  # there are no tuple keys and no internal keys
             self._insert_plain(shard, *rows_where(are_new, keys, entries))
             return are_new
         plain = list(map(and_, are_new, [type(key) is str or not key.startswith(PREFIX) for key in keys]))
@@ -574,12 +593,13 @@ class Store(StoreContents):
         return list(map(or_, plain, members))
 
     def _insert_plain(self, shard: int, keys: Sequence[Any], entries: Sequence[StoredEntry]) -> None:
+        """Store and account for new entries, none of which is a tombstone or has a tuple key or an internal key."""
         if not keys:
             return
         self.tables[shard].update(zip(keys, entries, strict=True))
         shards = [shard] * len(keys)
         size = size_of_all_packed(entries)
-        if size is None:
+        if size is None:  # some entries are too large to be packed, and only those can be among the largest
             sizes = list(map(size_of_stored, entries))
             size = sum(sizes)
             self.large_values.add_columns(shards, keys, sizes)
@@ -590,19 +610,20 @@ class Store(StoreContents):
             self.bytes += EXPIRY_BYTES * (len(keys) - expiries.count(0))
         if shard in self.collections.anchors:
             self.collections.record_writes(shards, keys)
-        for owner, owned in by_owner(keys).items():
+        for owner, owned in by_owner(keys).items():  # by namespace
             self.key_counts.add_all(shards[: len(owned)], owned, 1)
             self.ledger.add_new(owner, shard, owned)
         if may_have_old_job(keys):
             add_to(self.old_jobs, shard, sum(map(is_old_job, keys)))
 
     def _insert_members(self, shard: int, rows: dict[bytes, StoredEntry]) -> None:
+        """Store and account for new members of collections, none of which is a tombstone."""
         for anchor, members in by_generation(sorted(rows)):
             keys = list(members)
             entries = list(map(rows.__getitem__, keys))
             self.tables[shard].update(zip(keys, entries, strict=True))
             size = size_of_all_packed(entries)
-            if size is None:
+            if size is None:  # some are tuples, whose surplus over their spilled size no quota counts (SAFETY 60)
                 size = size_of_all_stored(entries)
                 self.collections.record_surplus(shard, anchor, sum(map(surplus_of, entries)))
             size += _KEY_OVERHEAD_BYTES * len(keys) + sum(map(len, keys))

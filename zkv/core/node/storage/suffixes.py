@@ -27,6 +27,7 @@ Name = tuple[int, str | bytes]
 
 def shorten(part: WritesPart, suffixes: Mapping[int, tuple[int, Any]]) -> SuffixesPart:
     """Return the short form of `part`. `suffixes` maps the index of a row to (version of its base, suffix)."""
+    # A base of 0 marks a row that keeps its whole value.
     bases, values = zip(*(suffixes.get(row, (0, value)) for row, value in enumerate(part.values)), strict=True)
     return SuffixesPart(*part._replace(values=values), bases)
 
@@ -51,6 +52,7 @@ def join_runs(part: SuffixesPart) -> SuffixesPart:
     if len(ends) == len(part.bases):
         return part
     pieces = ([part.values[row] for row in run] for run in ends.values())
+    # The empty slice is the empty str or bytes, whichever the suffixes are.
     values = [some[0] if len(some) == 1 else some[0][:0].join(some) for some in pieces]
     return part.pick(list(ends))._replace(values=values, bases=[part.bases[run[0]] for run in ends.values()])
 
@@ -83,7 +85,7 @@ def expand(part: SuffixesPart, known: dict[Name, StoredEntry]) -> tuple[WritesPa
                 lacking.append(row)
                 continue
             values[row] = value + values[row]
-        known[shard, key] = version, values[row], 0
+        known[shard, key] = version, values[row], 0  # only the version and the value of a base matter
     return WritesPart(*part[:-1])._replace(values=values), lacking
 
 

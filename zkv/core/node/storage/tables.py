@@ -65,7 +65,7 @@ class LayeredTable(MutableMapping[Key, StoredEntry]):
     def get(self, key: Key, default: Any = None) -> Any:
         """Return the entry under a key, or `default`."""
         if key in self._changes:
-            return self._changes[key] or default
+            return self._changes[key] or default  # None stands for a removed key
         return self.base.get(key, default)
 
     def __getitem__(self, key: Key) -> StoredEntry:
@@ -95,6 +95,7 @@ class LayeredTable(MutableMapping[Key, StoredEntry]):
         self._write(key, self[key], None)
 
     def _write(self, key: Key, former: StoredEntry | None, entry: StoredEntry | None) -> None:
+        """Replace `former` with `entry`. None stands for a missing key in both."""
         for log in self.undo_logs:
             log.setdefault(key, former)
         if former is None and entry is not None:
@@ -104,7 +105,7 @@ class LayeredTable(MutableMapping[Key, StoredEntry]):
         if self._is_frozen:
             self._changes[key] = entry
         else:
-            self._changes.pop(key, None)
+            self._changes.pop(key, None)  # `thaw` must not apply an older change afterwards
             self._write_base(key, entry)
 
     def _write_base(self, key: Key, entry: StoredEntry | None) -> None:

@@ -69,6 +69,7 @@ class TimingWheel:
         """Add an entry that expires at `expires_ms`."""
         left_ms = expires_ms - self._now_ms
         level = 0
+        # Go up while the time left is at least the width of a slot of the next level.
         while level < LEVELS - 1 and left_ms >> BITS[level + 1]:
             level += 1
         if left_ms <= 0:
@@ -114,7 +115,7 @@ class TimingWheel:
             slot = slots.get(expires_ms >> bits)
             if slot is not None and slot.pop(key, None) is not None:
                 return
-        self._parked.get(shard, {}).pop(key, None)
+        self._parked.get(shard, {}).pop(key, None)  # it is in no slot, so it may be parked
         if shard == self._returning[0]:
             self._returning[1].pop(key, None)
 
@@ -135,7 +136,7 @@ class TimingWheel:
             for slot in slots:
                 if slot.pop(key, None) is not None:
                     break
-            else:
+            else:  # it is in no slot, so it may be parked
                 if shard in parked:
                     parked[shard].pop(key, None)
                 if shard == returning_shard:
@@ -227,7 +228,7 @@ class TimingWheel:
                 return  # the first slot is not the next one yet
             slot = slots[heap[0]]
             limit = MOVED_AT_ONCE
-            if begins_in_ms > 0:
+            if begins_in_ms > 0:  # spread the work evenly over the time that remains
                 limit = min(limit, max(MOVED_AHEAD, len(slot) * passed_ms // begins_in_ms))
             if moved >= limit:
                 return
@@ -297,5 +298,6 @@ class TimingWheel:
         if low_heap:
             last_ms = ((low_heap[0] + 1) << low_bits) - 1  # the last millisecond of the first slot
             times = [last_ms]
+        # The entries of a wide slot begin to move down just after the slot before it has started.
         times += [(heap[0] - 1 << bits) + 1 for heap, bits in high if heap]
         return min(times, default=float("inf"))

@@ -113,6 +113,7 @@ def take_oldest(
 
 
 def _add(queue: deque[TombstoneBatch], now_ms: float, *columns: Sequence[Any], sampled: bool = False) -> None:
+    """Queue columns of shards, versions and keys, in batches of at most `BATCH_TOMBSTONES`."""
     count = len(columns[0])
     if 0 < count <= BATCH_TOMBSTONES:
         queue.append(TombstoneBatch.of(now_ms, *columns, sampled=sampled))

@@ -62,6 +62,7 @@ class UnloggedKeys:
             self._keys.pop(shard, None)
 
     def _row(self, shard: int, key: Any) -> LoggedRow | None:
+        """Return the present entry of a key, or None if it is deleted or spilled and so needs no record."""
         version, value, expires_ms = unpack_entry(self._store.entry(shard, key))
         # A value is spilled only after it has been logged.
         return None if value is None or value is SPILLED else (shard, version, key, value, expires_ms)

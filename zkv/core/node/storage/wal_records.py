@@ -210,7 +210,9 @@ def merge(packed: Iterable[PackedRecord], *, with_outcomes: bool = False) -> lis
 
 
 def _entries_of(writes: Sequence[PackedRecord]) -> Entries:
+    """Join packed `WritesPart`s into one `Entries`. Columns of numbers are joined as bytes, and decoded once."""
     *_, shards, versions, keys, values, _, expiries = zip(*writes, strict=True)
+    # A part without expiries gets zeros, which take as many bytes as its versions.
     until = (packed or bytes(len(other)) for packed, other in zip(expiries, versions, strict=True))
     columns = b"".join(shards), b"".join(versions), list(chain(*keys)), list(chain(*values))
     entries: Entries = CODECS[Entries].decode([*columns, b"".join(until) if any(expiries) else None])
@@ -219,6 +221,7 @@ def _entries_of(writes: Sequence[PackedRecord]) -> Entries:
 
 def _retryable(run: Sequence[PackedRecord]) -> list[WalRecord]:
     """Return the records that carry their client's highest watermark, or whose batch is not below it (SAFETY 24)."""
+    # Sorting makes the highest watermark of each client the last, which the dict keeps.
     highest = dict(sorted((client, watermark) for _, client, _, watermark, *_ in run))
     return [
         _unpack_record([number, client, batch, watermark, *columns])

@@ -161,6 +161,7 @@ class History:
             rows -= freed
 
     def _free_segment(self, segment: _Segment) -> Iterator[int]:
+        """Hand a dropped segment's events to the pins and free it, yielding the number of rows in each portion."""
         parts = segment.parts
         number = segment.first
         while parts:
@@ -170,7 +171,7 @@ class History:
                 self._pin_parts(number, parts[:count], starts)
             del parts[:count]
             number += count
-            yield max(1, starts[count])
+            yield max(1, starts[count])  # 0 would tell `hand_over` that nothing is left
 
     def _pin_parts(self, first: int, parts: list[WritesPart], starts: list[int]) -> None:
         """Hand the parts from number `first` on to the pins. `starts` has the number of rows before each."""
@@ -197,6 +198,7 @@ class History:
         ]
 
     def _free_events(self, shard: int, copy: tuple[int, int] | None, events: list[Event]) -> Iterator[int]:
+        """Hand events to the pins in portions. Stop if the shard's copy has begun again since `copy` was read."""
         while events and self._begun.get(shard) is copy:
             some = events[:FREED_AT_ONCE]
             events[:FREED_AT_ONCE] = ()
@@ -205,6 +207,7 @@ class History:
             yield len(some)
 
     def _drop_events(self, shard: int, events: list[Event]) -> None:
+        """Queue events that leave the history, so that `hand_over` gives them to the pins of open watches."""
         if events and self.pins.by_prefix:
             self._to_free.append(self._free_events(shard, self._begun.get(shard), events))
 
@@ -257,7 +260,7 @@ class History:
         """Return the floor of each of these shards."""
         try:
             return picker(shards)(self._floors)
-        except KeyError:
+        except KeyError:  # some are not cached
             self._floors.update(zip(shards, map(self.floor, shards), strict=True))
             return picker(shards)(self._floors)
 
@@ -320,6 +323,7 @@ class History:
     def _export(
         inherited: list[tuple[int, list[Event]]], parts: Iterable[tuple[int, WritesPart]], begun: dict[int, int]
     ) -> Iterator[tuple[list[tuple[int, Event]], int]]:
+        """Do the work of `export`. `begun` has the number of the first part of each shard's current copy."""
         for shard, events in inherited:
             yield from _in_portions(zip(repeat(shard), events))
         skipped = 0
@@ -328,6 +332,7 @@ class History:
             if not begun.keys().isdisjoint(part.shards):
                 for rows, examined in _in_portions(_events(part, begun)):
                     yield [row for row in rows if number >= begun[row[0]]], examined + 2
+            # Rows of other shards take time too, so let the caller pause.
             if skipped >= SKIPPED_ROWS * EXPORTED_ROWS // 4:
                 yield [], skipped // SKIPPED_ROWS
                 skipped = 0
@@ -406,6 +411,7 @@ def _in_portions(rows: Iterator[tuple[int, Event]]) -> Iterator[tuple[list[tuple
 
 
 def _events(part: WritesPart, shards: Container[int]) -> Iterator[tuple[int, Event]]:
+    """Return (shard, event) for the rows of `part` that belong to `shards`."""
     expiries = part.expiries or (0,) * len(part.shards)
     if len(part.shards) > 1 and not part.results and not has_none(part.values):  # a batch of puts needs no loop here
         wanted = list(map(shards.__contains__, part.shards))
@@ -415,6 +421,7 @@ def _events(part: WritesPart, shards: Container[int]) -> Iterator[tuple[int, Eve
 
 
 def _kind_of_removals(part: WritesPart) -> int:
+    """Return the kind of event of a part's deletes. Expiries and evictions have it in place of a batch number."""
     return part.batch if part.client == SYSTEM else wire.DELETE_EVENT
 
 
@@ -425,6 +432,7 @@ def _event_at(part: WritesPart, row: int) -> Event:
 
 
 def _mixed_events(part: WritesPart, shards: Container[int], expiries: Iterable[int]) -> Iterator[tuple[int, Event]]:
+    """Do what `_events` does row by row, for a part that may have deletes or renewals."""
     removal = _kind_of_removals(part)
     results = part.results or (None,) * len(part.shards)
     rows = zip(part.shards, part.versions, part.keys, part.values, expiries, results, strict=True)

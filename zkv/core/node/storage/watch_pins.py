@@ -172,7 +172,10 @@ class Pins:
         return pin
 
     def open(self, prefix: Key, watch: int, bits: int, floors: Sequence[int]) -> Pin:
-        """Add a watch in some shards, and return its pin. `floors` are those of the history in all shards."""
+        """Add a watch in some shards, and return its pin. `floors` are those of the history in all shards.
+
+        `bits` has one bit for each of the watch's shards.
+        """
         pin = self.touch(prefix)
         if pin is None:
             pin = Pin(prefix if isinstance(prefix, str) else bytes(prefix), floors)
@@ -180,16 +183,17 @@ class Pins:
             self._namespace_pins += is_namespace_pin(prefix)
         else:
             self.size -= pin.size
+        # The shards whose copies have begun again get the history's present floors.
         fresh = pin.uncovered & bits
         if fresh:
             pin.uncovered ^= fresh
             for shard in [shard for shard in range(len(floors)) if fresh >> shard & 1]:
                 pin.floors[shard] = floors[shard]
-        pin.watches[watch] = pin.watches.pop(watch, 0) | bits
+        pin.watches[watch] = pin.watches.pop(watch, 0) | bits  # it becomes the newest watch
         if len(pin.watches) > WATCHES_PER_PIN:
             del pin.watches[next(iter(pin.watches))]
         self.size += pin.size
-        while self.size > PIN_BYTES:
+        while self.size > PIN_BYTES:  # remove the least recently used pins
             self._remove(next(iter(self.by_prefix.values())))
         return pin
 
@@ -217,6 +221,7 @@ class Pins:
         self.incomplete.discard(shard)
 
     def _uncover(self) -> None:
+        """Make all pins forget the shards that were passed to `begin`, and remove the pins that have no watch left."""
         bits = self._begun
         self._begun = 0
         for pin in list(self.by_prefix.values()):
@@ -253,10 +258,10 @@ class Pins:
                 pin.add(shards[row], event_at(row))
             self.event_bytes += pin.event_bytes
             self._shorten(pin, self._limit_bytes)
-            older = rows[:-PINNED_EVENTS]
+            older = rows[:-PINNED_EVENTS]  # too many to keep, so they only raise the floors
             if older:
                 self._miss(pin, dict(zip(picker(older)(shards), picker(older)(versions), strict=True)))
-        while self.event_bytes > self._limit_bytes:
+        while self.event_bytes > self._limit_bytes:  # the largest pins lose their oldest events first
             half = max(pin.event_bytes for pin in self.by_prefix.values()) // 2
             for pin in [pin for pin in self.by_prefix.values() if pin.event_bytes > half]:
                 self._shorten(pin, half)
@@ -269,6 +274,7 @@ class Pins:
             self._miss(pin, dropped)
 
     def _miss(self, pin: Pin, versions: dict[int, int]) -> None:
+        """Raise a pin's floors to the versions of lost events, which are by shard, and list it in `overflowed`."""
         for shard, version in versions.items():
             pin.miss(shard, version)
         self.overflowed[pin] = versions

@@ -26,7 +26,7 @@ ReadSegments = Callable[[range, bool], Iterable[WalAppend]]
 
 def load_from_memory(state: NodeState, copies: Sequence[StaleCopy]) -> Iterator[None]:
     """Load copies that need no segments."""
-    yield from state.storage.store.chores.catch_up()
+    yield from state.storage.store.chores.catch_up()  # chores move the entries of a cleared shard into its copy
     for copy in copies:
         shard = copy.report.shard
         _start(state, copy)
@@ -57,6 +57,8 @@ def load_from_wal(
                     return
                 ended = set()
             elif isinstance(record, NodeStarted | ShardsCleared):
+                # The shard was emptied at this point, or the header is that of another cluster, so the copy begins
+                # later.
                 cleared = record.shards if isinstance(record, ShardsCleared) else wanted
                 for shard in cleared:
                     if shard in wanted and state.storage.store.count_in(shard):
@@ -66,6 +68,7 @@ def load_from_wal(
                 if rows:
                     state.storage.load(Entries(*zip(*rows, strict=True)))
         yield
+    # The header that ends the copies was not found.
     if not copies[0].report.is_incomplete:
         raise Malformed(f"segment {copies[0].last} ends before the copy does")
 
@@ -93,7 +96,7 @@ def _rows(state: NodeState, record: WalRecord, shards: Container[int], read: Rea
         case BackfillPart():
             return zip(repeat(record.shard), record.versions, record.keys, record.values, record.expiries)
         case EntriesRemoved():
-            return ((record.shard, 1, key, None, 0) for key in record.keys)
+            return ((record.shard, 1, key, None, 0) for key in record.keys)  # deletes, whose version does not matter
         case AdoptPart():
             return (
                 (shard, row.version, row.key, row.value, row.expires_ms)

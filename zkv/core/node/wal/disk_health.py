@@ -34,14 +34,15 @@ class DiskHealth:
         wal.backfill_bytes = report.backfill_bytes
         wal.write_bytes = report.write_bytes
         if trouble == FAILED and wal.disk.trouble != FAILED:
-            state.storage.overflow.forget_locations()
+            state.storage.overflow.forget_locations()  # the segments may be lost, so no value in memory may be spilled
         has_gaps = trouble in NOT_DURABLE
         is_unlisted = self._declare(state, manager_link, report)
         member = state.map.members.get(state.boot)
         is_paused = trouble == PAUSED
-        awaits_listing = wal.exists and member is not None and not member.disk
+        awaits_listing = wal.exists and member is not None and not member.disk  # the map lists this node without a disk
         refuses_writes = has_gaps or is_paused or awaits_listing
         is_disqualified = report.is_marked or is_unlisted
+        # Nothing may commit while the WAL lacks records but a later boot would take it for complete (SAFETY 34).
         holds_commits = is_paused or (has_gaps and not is_disqualified)
         if refuses_writes and not wal.disk.refuses_writes:
             wal.refuses_since_ms = state.now_ms
@@ -52,7 +53,10 @@ class DiskHealth:
             state.timer.request()
 
     def _declare(self, state: NodeState, manager_link: ManagerLink, report: DiskReport) -> bool:
-        """Keep the manager informed of whether this node has a disk. Return whether the map says for good that not."""
+        """Keep the manager informed of whether this node has a disk. Return whether the map says for good that not.
+
+        That is so if the map lists no disk and this node declares none, so that no pending JOIN can change the map.
+        """
         member = state.map.members.get(state.boot)
         declared = bool(manager_link.join_template.disk)
         if member is None:
@@ -63,6 +67,7 @@ class DiskHealth:
             self._was_listed = False
         elif not self._was_listed:
             self._was_listed = member.disk
+        # The manager excuses a paused WAL by removing the disk from a member that had one (SAFETY 70).
         self.is_excused = report.trouble == PAUSED and self._was_listed and not member.disk
         # Change the declaration only after the map has confirmed the previous one. Otherwise a JOIN that is still in
         # flight could undo what the map shows, which matters unless the directory is marked.

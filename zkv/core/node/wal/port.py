@@ -109,10 +109,10 @@ class WalPort:
         last append. `read` fetches a value that was spilled during this replay. Raises one of `wire.UNPARSABLE` if the
         WAL is invalid.
         """
-        formers: dict[int, None] = {}
+        formers: dict[int, None] = {}  # the boots that have written the WAL, as an ordered set
         copied = None
         is_adopted = is_restored
-        self.state.wal.is_recording = False
+        self.state.wal.is_recording = False  # replayed changes must not be logged again
         self.state.now_ms = now_ms
         last = 0
         latest = None
@@ -125,6 +125,7 @@ class WalPort:
         for records, (segment, begin, body) in read_appends(written, last, lambda: self.reads_values):
             for record in records:
                 if isinstance(record, NodeStarted):
+                    # Each header must come from the boot of the previous one, or name that boot as a former one.
                     if formers and not is_incomplete and next(reversed(formers)) not in (record.boot, *record.formers):
                         raise Malformed(f"the WAL segments up to number {segment} were written by different nodes")
                     if record.cluster != self.state.map.cluster:
@@ -164,7 +165,7 @@ class WalPort:
         if isinstance(latest, NodeStarted) and _is_still_restored(latest, self.state.map):
             is_restored = True
             age = latest.settings[RESTORED]
-            self.recovered.disk_age = DiskAge() if age is True else DiskAge(*age)
+            self.recovered.disk_age = DiskAge() if age is True else DiskAge(*age)  # releases before 0.5 write True
         self.recovered.is_restored = is_restored
         self.recovered.is_incomplete = is_incomplete
         is_new_copy = is_copy and not (has_run_here and copied)  # a release before 0.6 drops the record
@@ -216,6 +217,7 @@ class WalPort:
         adopted = [copy for copy in self._adopted() if copy.segments]
         if not adopted:
             return None
+        # Copies with the same source are loaded in one pass.
         source = adopted[0].segments, adopted[0].report.is_incomplete
         copies = [copy for copy in adopted if (copy.segments, copy.report.is_incomplete) == source]
         return self._load(copies, load_from_wal(self.state, copies, read_segments(*source), read))
@@ -228,6 +230,7 @@ class WalPort:
 
     def load_from_memory(self) -> Iterator[None] | None:
         """Return a generator that loads the adopted copies which need no segments, or None if there are none."""
+        # A copy at position 0 is empty.
         copies = [copy for copy in self._adopted() if copy.memory or not copy.report.position]
         return self._load(copies, load_from_memory(self.state, copies)) if copies else None
 
@@ -236,6 +239,7 @@ class WalPort:
         return [stale.copies[shard] for shard in sorted(stale.loading)]
 
     def _load(self, copies: Sequence[StaleCopy], work: Iterator[None]) -> Iterator[None]:
+        """Run `work`, which loads `copies`, and then record that they are this node's data and no longer stale."""
         state = self.state
         storage = self.state.storage
         shards = {copy.report.shard for copy in copies}
@@ -297,6 +301,7 @@ class WalPort:
         return self.health.is_excused
 
     def _locate(self, records: Sequence[WalRecord], body: bytes, segment: int, begin: int) -> None:
+        """Record that `records`, packed as `body`, lie at offset `begin` of `segment`, so that values can spill."""
         storage = self.state.storage
         storage.overflow.record_locations(records, body, segment, begin)
         if storage.stale.has_open_ends:
@@ -308,6 +313,7 @@ class WalPort:
         self._last_append = ((), b"")
         before = self.state.wal.disk
         self.health.report(self.state, self._manager_link, report)
+        # The step may have committed or acknowledged writes that it would have held back, had it known of the failure.
         if not before.refuses_writes or (self.state.wal.disk.holds_commits and not before.holds_commits):
             self._is_retracted = True
             self._retract(records)
@@ -371,6 +377,7 @@ class WalPort:
         return bool(self.state.storage.unlogged)
 
     def _in_this_cluster(self, work: Iterator[None]) -> Iterator[None]:
+        """Run `work`, but stop if the node's storage is replaced between two portions."""
         storage = self.state.storage
         for _ in work:
             yield

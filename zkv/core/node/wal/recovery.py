@@ -193,7 +193,10 @@ class RecoveredShards:
         state.storage.history.restored.update(self.shards if self.is_restored else self.inherited)
 
     def _release(self, state: NodeState, unassigned: set[int]) -> None:
-        """Clear the shards that no former boot holds, except for the entries that may shorten their backfills."""
+        """Clear the shards that no former boot holds, except for the entries that may shorten their backfills.
+
+        Only a shard with a stale copy in the WAL can keep its entries (SAFETY 20).
+        """
         storage = state.storage
         may_keep = features.CATCH_UP in state.used_features and not self.is_incomplete
         kept = {shard for shard in unassigned if may_keep and storage.can_keep_entries(shard)}
@@ -214,7 +217,7 @@ class RecoveredShards:
         for shard, copy in list(stale.copies.items()):
             entry = state.map.shards[shard]
             named = self.former_boots.intersection((*entry.replicas, *entry.learners))
-            self.discarded.update((shard, boot) for boot in named)
+            self.discarded.update((shard, boot) for boot in named)  # the load or backfill has not finished
             if copy.first is None:
                 del stale.copies[shard]
 

@@ -42,10 +42,11 @@ def header_records(state: NodeState, recovered: RecoveredShards) -> list[WalReco
     if state.quotas.table.digest:
         settings[quotas.SETTING] = state.quotas.table.packed
     records: list[WalRecord] = [NodeStarted(state.boot, shard_map.cluster, settings, sorted(recovered.former_boots))]
-    if shard_map.version:
+    if shard_map.version:  # otherwise the node has had no map, and so has no shards
         records.append(MapInstalled(shard_map.to_wire()))
         sealed = state.storage.stale.sealed
         kept = state.storage.kept
+        # An empty shard has position 0, but still counts as held if its backfill is complete.
         held = [shard for shard, position in state.storage.store.positions.items() if position or shard in sealed]
         if recovered.discarded:
             records.append(CopiesDiscarded(*zip(*sorted(recovered.discarded), strict=True)))
@@ -84,14 +85,14 @@ def compact(state: NodeState, old: Iterable[EntryRow]) -> None:
         (shard, version, key, value, expires_ms_of(entry))
         for (shard, key, version, value), entry in compress(zip(old, entries, strict=True), are_newest)
     ]
-    if chains:
+    if chains:  # the keys whose current values were logged as suffixes
         for shard, key, version, _ in old:
             whole = chains.take(shard, key)
             if whole is not None and whole[0] != version:
                 alive.append((shard, whole[0], key, whole[1], whole[2]))
                 state.counters["chains compacted"] += 1
     unlogged = state.storage.unlogged
-    if unlogged:
+    if unlogged:  # the keys whose current entries a failed WAL lacks
         for shard, key, version, _ in old:
             row = unlogged.take(shard, key)
             if row is None:
@@ -134,7 +135,7 @@ def rewrite(state: NodeState) -> Iterator[None]:
     overflow = state.storage.overflow
     for shard in range(len(store.positions)):
         copy = store.copier.copy_keys(shard)
-        if not copy.is_complete:
+        if not copy.is_complete:  # chores list the keys of a large table
             yield from store.chores.catch_up()
         for keys in copy.take_portions():
             done = 0
