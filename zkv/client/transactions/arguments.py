@@ -72,6 +72,7 @@ class BoundFunction:
         return self._function(*self._before, tx, *self._after, **self._kwargs)
 
     def _add(self, argument: Any, name: str) -> Any:
+        """Track an argument if it is a file or an iterator, and return what the function gets in its place."""
         file = _input_file(argument)
         if file is not None:
             self._files.append(file)

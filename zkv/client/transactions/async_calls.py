@@ -44,7 +44,7 @@ class AsyncCalls:
         return coroutine
 
     async def _transaction_call(self, plan: Procedure[Any]) -> Any:
-        if self._unstarted.pop(plan, None) is None:
+        if self._unstarted.pop(plan, None) is None:  # `settle` has already taken it
             raise UsageError("this transaction has ended: await its calls within the function that received it")
         self._running += 1
         try:

@@ -73,6 +73,7 @@ class CollectionWrites:
         try:
             return (yield from self._evaluate(op))
         except TooLarge:
+            # Large writes may fit without the optional attributes of their objects (`zkv.client.fitting`).
             if self._bytes < HEAVY_BYTES or not self._omit_attributes():
                 raise
         if self._drafted:  # a request that starts at 0 and has no writes replaces the draft with an empty one
@@ -91,18 +92,19 @@ class CollectionWrites:
         return True
 
     def _evaluate(self, op: Op) -> Generator[Step, Any, Any]:
+        """Send the writes that the draft lacks, in parts, and then `op`. Without a draft, send all in one request."""
         while self._has_drafts and self._bytes >= DRAFT_FROM_BYTES:
             start = self._drafted
             end = self._end_of_part()
             is_last = end == len(self.rows)
-            wanted = op if is_last else Op(operations.EXISTS, op.key)
+            wanted = op if is_last else Op(operations.EXISTS, op.key)  # a DRAFT must end with an operation
             rows = [*self.rows[start:end], _row(wanted)]
             try:
                 reply, shard_map = yield self._plan(operations.DRAFT, op, (self._attempt.transaction, start, rows))
             except Unsupported:  # nothing was sent
                 self._has_drafts = False
                 break
-            if reply.value is None:
+            if reply.value is None:  # the primary has dropped the draft, or the collection has changed
                 self._on_lost_draft()
                 continue
             self._drafted = end
@@ -132,12 +134,14 @@ class CollectionWrites:
     def _on_lost_draft(self) -> None:
         """Start a new draft. If others keep changing the collection, that would be necessary for every call."""
         self._drafted = 0
-        if self._footprint.is_stale:
+        if self._footprint.is_stale:  # it has seen two versions of a key, so it cannot commit
             self._stale_resends += 1
         if self._stale_resends > STALE_RESENDS:
             raise Conflict("another client keeps changing a collection, so the transaction will run its function again")
 
     def _plan(self, code: int, op: Op, value: Any) -> One[tuple[OpResult, ShardMap]]:
+        """Return the plan of an EVALUATE or DRAFT, whose reply is recorded as a read of the key."""
+
         def finish(reply: OpResult, shard_map: ShardMap) -> tuple[OpResult, ShardMap]:
             self._footprint.add_read(op.key, reply.version)
             if type(reply.value) is bytes:
@@ -156,9 +160,9 @@ def binding_write(op: Op, call: Sequence[Any], result: Any) -> Op | None:
     verb, *arguments = call
     if verb == "queue.cancel":
         return op._replace(operand=REQUIRED)
-    if verb != "stream.add" or not any(wanted for wanted, _ in arguments[0]):
+    if verb != "stream.add" or not any(wanted for wanted, _ in arguments[0]):  # no entry asks for an id
         return op
-    if result is None:
+    if result is None:  # the stream has refused the ids
         return None
     # An entry that has asked for an id must get the one that the function was told. The commit assigns the others.
     rows = [(given if wanted else wanted, value) for (wanted, value), given in zip(arguments[0], result, strict=True)]

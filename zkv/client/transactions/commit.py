@@ -122,6 +122,7 @@ class TransactionAttempt:
         self.is_move = False
         """What its steps send as `TransactionStep.is_move`."""
         self._lock_wait_ms = 1
+        """How long the primary may let the next LOCK wait. 0 would leave the limit to the primary."""
         self._is_locking = False
         """Whether `lock` has begun and not succeeded."""
         self._relies_on_locks = False
@@ -186,6 +187,7 @@ class TransactionAttempt:
         self._relies_on_locks = True
 
     def _try_lock(self, shard: int, share: Share, until_ms: float) -> Generator[Step, Any, bool]:
+        """Send one LOCK, and return False if others still hold the keys when its wait ends. Raises `Conflict`."""
         yield from self.renew()
         self._lock_wait_ms = ceil(max(1.0, min(LOCK_WAIT_MS, until_ms - self._clock())))
         try:
@@ -202,7 +204,7 @@ class TransactionAttempt:
 
         Of concurrent reads, only the first renews. The others would name the version that it replaces, and fail.
         """
-        if not self._version or self._is_renewing:
+        if not self._version or self._is_renewing:  # version 0: it has no record
             return
         if self._clock() < self._renewed_ms + RENEW_MS:
             return
@@ -245,6 +247,7 @@ class TransactionAttempt:
         self.contended = []
 
     def _lock_home(self) -> Generator[Step, Any, None]:
+        """Create or renew the record with a LOCK, and remember its version, which the next step there must name."""
         assert self._home is not None
         (reply,) = yield from self._send_checked(operations.LOCK, {self._home: self._home_share})
         self._renewed_ms = self._clock()
@@ -261,7 +264,8 @@ class TransactionAttempt:
 
         Raises `Conflict`, or a ZkvError whose `outcome_unknown` says whether the writes may have been applied.
         """
-        # Unlike PREPARE, ATOMIC does not require the record.
+        # A single shard commits with one ATOMIC. Unlike PREPARE, that does not require the record, so it would not
+        # notice lost locks.
         if len(shares.keys() | self._holding) != 1 or self._relies_on_locks:
             prepared = yield from self.prepare(shares, home)
             return (yield from self.decide(prepared, writes=writes, needs_versions=needs_versions))
@@ -276,6 +280,7 @@ class TransactionAttempt:
 
     def _begin_commit(self, shares: Mapping[int, Share]) -> tuple[dict[int, Share], bool]:
         """Return the shares of all shards that take part, and whether the commit is large."""
+        # A shard that was locked takes part even if the function has not used it, so that its locks are released.
         shares = dict.fromkeys(self._holding, _NO_SHARE) | dict(shares)
         is_large = self._is_large(shares)
         self._grace_ms = GRACE_MS if is_large else None
@@ -295,6 +300,7 @@ class TransactionAttempt:
             prepared = yield from self._prepare_large(home, shares[home], others)
         else:
             prepared = yield from self._send_checked(operations.PREPARE, {home: shares[home]}, participants=[*others])
+            # The participants are prepared only after the home has acknowledged the record (SAFETY 46).
             self._version = prepared[0].version
             prepared += yield from self._send_checked(operations.PREPARE, others)
         return Prepared(home, shares, others, prepared)
@@ -307,9 +313,10 @@ class TransactionAttempt:
         (committed,) = yield from self._send_checked(operations.COMMIT, {home: _NO_SHARE}, decides=writes)
         self._holding.clear()
         finished = yield from self._finish(home, others, needs_versions)
-        first_versions = {home: committed.value} | finished
+        first_versions = {home: committed.value} | finished  # of the first write in each shard, where known
         results: dict[int, OpResult] = {}
         for shard, reply in zip([home, *others], replies, strict=True):
+            # Let other tasks run after about every `YIELD_OPS` results.
             if len(results) % YIELD_OPS + len(shares[shard].ops) >= YIELD_OPS:
                 yield Pause(0)
             results |= _results(shares[shard], reply, first_versions.get(shard))
@@ -338,6 +345,7 @@ class TransactionAttempt:
         return Many(operations.EXISTS, keys, finish, timeout_s=timeout_s, stored=True)
 
     def _is_large(self, shares: Mapping[int, Share]) -> bool:
+        """Return whether shares must be sent in waves or parts, because of their size or an earlier refusal."""
         if not self._may_be_large:
             return False
         if not self._heavy_shards.isdisjoint(shares):
@@ -384,12 +392,12 @@ class TransactionAttempt:
         yield from self._lock_briefly(shard, share)
         staged = 0
         while staged < len(share.ops):
-            if shard != self._home:
+            if shard != self._home:  # at the home, each part renews the record
                 yield from self.renew()
             (reply,) = yield from self._send_checked(operations.LOCK, {shard: share}, staged=staged)
             if reply.value is None:  # the reply was repeated after the session had dropped its result
                 raise Conflict
-            staged += reply.value
+            staged += reply.value  # the primary may have evaluated only some of the operations, or none
             if shard == self._home:
                 self._renewed_ms = self._clock()
                 self._version = reply.version
@@ -406,7 +414,7 @@ class TransactionAttempt:
         self, home: int, others: Mapping[int, Share], needs_versions: bool
     ) -> Generator[Step, Any, dict[int, int | None]]:
         """Do the client's part after the decision. Return the first version of each shard that it has finished."""
-        if self._home_finishes:
+        if self._home_finishes:  # FINISH is then needed only to learn the versions of the writes
             self._decided.add(self.transaction, others)
             writing = [shard for shard, share in others.items() if needs_versions and share.writes]
             if not writing:
@@ -444,7 +452,7 @@ class TransactionAttempt:
             staged = yield from self._stage(shard, shares[shard])
             yield from self._send_checked(operations.PREPARE, {shard: shares[shard]}, staged=staged)
         except ZkvError:
-            if self.rejected_in not in (None, home):
+            if self.rejected_in not in (None, home):  # the next step raises `Conflict` instead if a lock was lost
                 yield from self._send_checked(operations.PREPARE, {home: at_home})
             raise
 
@@ -460,12 +468,13 @@ class TransactionAttempt:
         replies = yield from self._clean_up(operations.ABORT, first)
         if not asking:
             return
-        has_home_replied = isinstance(replies[0], OpResult)
+        has_home_replied = isinstance(replies[0], OpResult)  # the home is the first shard that an attempt holds
         # A home whose backups are far away may have aborted without replying within a short timeout.
         if has_home_replied or self._cleanup_s() < CLEANUP_S:
             yield from self._clean_up(operations.ABORT, asking)
 
     def _clean_up(self, op: int, shards: Sequence[int]) -> Generator[Step, Any, list[OpResult | ZkvError]]:
+        """Send ABORT or FINISH with a short timeout. Errors are returned, because the nodes complete the work."""
         return self._send(op, shards, None, min(CLEANUP_S, self._cleanup_s()))
 
     # --- sending ------------------------------------------------------------------------------------------------------
@@ -492,6 +501,7 @@ class TransactionAttempt:
         values = None
         if op != operations.COMMIT:
             values = [packed(self._step(op, *item, participants, staged)) for item in shares.items()]
+        # Assume that the step is executed before sending it, since an exception can arrive at any line (SAFETY 48).
         held = self._holding
         self.rejected_in = None
         if op in (operations.LOCK, operations.PREPARE):
@@ -501,7 +511,7 @@ class TransactionAttempt:
         if op != operations.LOCK and all(map(_is_success, replies)):  # even a granted LOCK may report contention
             return replies  # type: ignore[return-value]
         for shard, reply in zip(shares, replies, strict=True):
-            if isinstance(reply, OpResult) and reply.status:
+            if isinstance(reply, OpResult) and reply.status:  # this step has certainly failed
                 self._may_have_committed = False
                 if shard in held:
                     continue  # what an earlier step has left there remains
@@ -516,8 +526,10 @@ class TransactionAttempt:
                 raise reply
             if not reply.status:
                 continue
-            if staged is None and self._has_become_heavy(shard, reply):
+            if staged is None and self._has_become_heavy(shard, reply):  # the next attempt sends it in parts
                 raise Conflict
+            # Record where an operation was rejected. The coordinator must rule out a stale read in another shard as
+            # the cause, and a commit group must find the member that is at fault.
             is_prepare_or_in_parts = op == operations.PREPARE or staged is not None
             if is_prepare_or_in_parts and reply.status != wire.NO_ROOM:
                 self.rejected_in = shard
@@ -575,7 +587,7 @@ class TransactionAttempt:
             if reply.status == wire.CONFLICT or _is_still_locked(reply):
                 conflict = Conflict if reply.status == wire.CONFLICT else StillLocked
                 self.contended.append(shard)
-                self.written_key = reply.value or self.written_key
+                self.written_key = reply.value or self.written_key  # only a read with a position reports its key
             elif op == operations.LOCK and reply.value is True:  # it has waited
                 self.contended.append(shard)
         if conflict is not None:
@@ -592,6 +604,7 @@ class TransactionAttempt:
         plan: Step
         wait_ms = BRIEF_WAIT_MS if op == operations.ATOMIC and not self._waits else None
         if len(keys) == 1 and op != operations.LOCK:
+            # The operand of a COMMIT is the version that the record must have. That of an ATOMIC limits its wait.
             operand = self._version if op == operations.COMMIT else wait_ms
             value = values[0] if values else None
             plan = One(op, keys[0], self._one_reply, value=value, operand=operand, timeout_s=timeout_s)
@@ -632,7 +645,7 @@ def _keys_only(share: Share) -> Share:
     """Return a share that needs the same locks, without its values."""
     locks: dict[Any, int] = {}
     for step_op in share.ops:
-        if locks.get(step_op.key) != operations.DELETE:
+        if locks.get(step_op.key) != operations.DELETE:  # DELETE stands for a write lock, which covers a read
             locks[step_op.key] = _lock_op(step_op.op)
     return share._replace(ops=[steps.Op(op, key) for key, op in locks.items()])
 

@@ -127,6 +127,8 @@ class Contender:
         return not all(group.writes.keys().isdisjoint(reads) for group in groups)
 
     def _wait(self) -> Generator[Step, Any, None]:
+        """Wait for the turn for which the ticket is queued, or else raise TimedOut. See `take_turn` for the times."""
+
         def usual_end_ms(turn_ms: float) -> float:
             if self._shared.groups.recent:
                 turn_ms = max(turn_ms, GROUP_TURN_MS)
@@ -140,6 +142,7 @@ class Contender:
                 return
             if (yield from self.ticket.wait(lambda _: self._last_start_ms())):
                 return
+        # `COMMITTING` is not a stored key. It limits the number of transactions that commit across shards at a time.
         lacks_only_room = self.ticket.queued_for.keys() == {COMMITTING}
         self.ticket.release()
         # The cause is determined now, because a failover may end it during the pause.
@@ -148,6 +151,7 @@ class Contender:
         else:
             error = self.timed_out()
         if self._waits:
+            # Fail only at the deadline, or callers that retry at once would keep the process busy.
             yield Pause(max(0.0, self.deadline_ms - self._shared.clock()) / 1000)
         raise error
 
@@ -177,12 +181,14 @@ class Contender:
             yield from self._take_turn_for_ops(footprint, is_shared=False)
 
     def _take_turn_for_ops(self, footprint: Footprint, *, is_shared: bool) -> Generator[Step, Any, bool]:
+        """Do what `take_turn_for` does. With `is_shared`, the turn is one that other readers can have too."""
         shards = footprint.shares(self.shards)
         spans_shards = len(shards) > 1
+        # No requests means that the function has read nothing, so a conflict does not make it run again.
         runs_once = self.expected_keys or self.is_watching_batch or not footprint.requests
         if runs_once and not spans_shards:
             return False  # a single step that is not run again needs no turn, and those of many callers share a request
-        if self.is_watching_batch and any(map(self._shared.is_silent, shards)):
+        if self.is_watching_batch and any(map(self._shared.is_silent, shards)):  # a primary is not answering
             return False
         keys = footprint.keys
         writes = written_keys(footprint.ops)
@@ -194,11 +200,12 @@ class Contender:
             needs_room = not any(map(self._shared.is_silent, shards))
         reads: list[Hashable] = [*keys] if writes else []
         if needs_room:
-            reads += [COMMITTING]
+            reads += [COMMITTING]  # a place among the limited number of concurrent commits across shards
         if is_shared:
             writes = []
         if self.ticket.try_take(reads, writes):
             return (yield from self._follow_groups(footprint.reads))
+        # It must wait for a key that it has already read, so the caller ahead of it will probably change that key.
         is_stale = not self.ticket.queued_for.keys().isdisjoint(footprint.reads)
         self._remember_function(footprint)
         yield from self._wait()
@@ -215,6 +222,7 @@ class Contender:
         self, footprint: Footprint, attempt: TransactionAttempt, *, everything: bool
     ) -> Generator[Step, Any, None]:
         """Lock the shares of a footprint that have hot keys, or all. Raises `Conflict`."""
+        # Hot keys are those on which this connection has recently met the transactions of other processes.
         has_hot_keys = self._shared.hot_keys and self.ticket.has_turn and footprint.writes
         if not self.may_lock:
             return
@@ -276,6 +284,7 @@ class Contender:
             return
         self._first_read = keys
         shared = self._shared
+        # `updating_functions` have met other callers before, and have then written the keys that they read first.
         if self.function not in shared.updating_functions or self._reads_in_turn or attempt.has_locks:
             return
         try:
@@ -294,7 +303,7 @@ class Contender:
 
     def after_commit(self, duration_ms: float, *, is_complete: bool) -> None:
         """Record how long the steps of a commit have taken, whether or not it has succeeded."""
-        if COMMITTING in self.ticket.reads:
+        if COMMITTING in self.ticket.reads:  # the durations adjust the limit on concurrent commits across shards
             queues = self._shared.queues
             queues.commit_limit.record(duration_ms, is_complete=is_complete, is_reached=queues.any_busy((COMMITTING,)))
 
@@ -305,6 +314,7 @@ class Contender:
             self._remember_hot_keys(footprint.shares(self.shards), attempt)
 
     def _remember_function(self, footprint: Footprint) -> None:
+        """Let later calls of the function take their turn before their first read, if this run wrote those keys."""
         functions = self._shared.updating_functions
         if self.function is not None and self._writes_first_read(footprint):
             if len(functions) >= MAX_REMEMBERED_FUNCTIONS:

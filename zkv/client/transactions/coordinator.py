@@ -184,8 +184,8 @@ class Coordinator:
         footprint = self._declared
         result = None
         must_run = True
-        failures = 0
-        reruns = 0
+        failures = 0  # the attempts that have ended in a conflict or were misrouted
+        reruns = 0  # the runs that a commit group could not commit
         has_fixed_reads = bool(self.watched or contender.expected_keys) or contender.updated_key is not None
         contender.may_join = self._waits and self._may_be_large and not has_fixed_reads
         while True:
@@ -213,18 +213,20 @@ class Coordinator:
                     )
                     self.pending = PendingReads(self._shared, contender, footprint, attempt)
                     result = yield from self._run_body(body, footprint, attempt, shards)
+                    # If it has read nothing, later attempts commit the same writes without a run (SAFETY 48).
                     must_run = footprint.requests > 0
                     if footprint.ops and not attempt.has_locks:
                         attempt.check_process()
                         if not must_run:  # it has read nothing, so it may as well begin now
                             yield from contender.begin_attempt(footprint, attempt, locks_everything=False)
                         elif (yield from contender.take_turn_for(footprint)):
+                            # Its reads have probably become stale during the wait. It keeps the turn, and runs again.
                             self.conflicts += 1
                             debug("retrying a transaction after conflict %s", self.conflicts)
                             continue
                 replies = yield from self._commit_run(footprint, attempt, shards)
                 return result, replies
-            except Rerun:
+            except Rerun:  # caused by callers of the same connection, so no backoff is needed
                 yield from self._abort(attempt)
                 self.conflicts += 1
                 reruns += 1
@@ -234,12 +236,13 @@ class Coordinator:
                 contender.after_conflict(footprint, attempt)
                 self._busy_shard = attempt.contended[-1] if attempt.contended else None
                 yield from self._abort(attempt)
-                if attempt.written_key in footprint.missing_since:
+                if attempt.written_key in footprint.missing_since:  # a watched key that was missing
                     raise WatchedKeyChanged(changed=attempt.written_key) from None
                 if not self._waits:
                     raise contender.timed_out() from None
             except Exception as error:
                 yield from self._abort(attempt)
+                # Only an error that may come from a change of the number of shards leads to another attempt.
                 if not may_be_misrouted(error):
                     raise
                 if not (yield from self._follow_shards(footprint)):
@@ -270,6 +273,7 @@ class Coordinator:
         return self._rng.randbytes(ID_BYTES)
 
     def _abort(self, attempt: TransactionAttempt) -> Generator[Step, Any, None]:
+        """Release the locks of an attempt. Unless the transaction `waits`, an asyncio client does so in a task."""
         if self._waits:
             yield from attempt.abort()
         elif attempt.has_locks:
@@ -289,11 +293,12 @@ class Coordinator:
             signal = find_signal(error, self._handled)  # it would not be repeated in the next run
             if signal is not None and isinstance(error, Conflict | Rerun):  # the function's cleanup has used `tx`
                 raise signal from None
+            # The validation raises `Conflict` instead if the reads are stale, and the function then runs again.
             if signal is None and not isinstance(error, Conflict):
                 yield from self._validate_for(error, footprint, attempt, shards)
             raise
         self.contender.after_run(footprint)
-        for key, version, since, _ in self.watched.values():
+        for key, version, since, _ in self.watched.values():  # the commit validates watched keys as reads
             footprint.add_read(key, version)
             if since is not None and self._shared.has_feature(features.GATEWAY_CALLS):
                 footprint.missing_since[key] = since
@@ -315,11 +320,11 @@ class Coordinator:
         """Raise `Conflict` if the run that has led to `error` has stale reads. An outage may prevent this check."""
         outages: tuple[type[ZkvError], ...] = ()
         if isinstance(error, TimedOut | Unavailable):
-            if self._clock() >= self.contender.deadline_ms:
+            if self._clock() >= self.contender.deadline_ms:  # no time is left for the check
                 return
             outages = (TimedOut, Unavailable)  # `error` says more than a second outage would
         with suppress(*outages):
-            yield from self._commit(footprint, (), attempt, shards)
+            yield from self._commit(footprint, (), attempt, shards)  # this only validates the reads
 
     def _commit_run(
         self, footprint: Footprint, attempt: TransactionAttempt, shards: int
@@ -332,9 +337,10 @@ class Coordinator:
         validates_first = self._was_refused and bool(footprint.ops)
         began_ms = self._clock()
         if validates_first:
-            yield from self._commit(footprint, (), attempt, shards)
+            yield from self._commit(footprint, (), attempt, shards)  # this only validates the reads
             yield from attempt.restart(self._new_id)
             self._was_refused = False
+        # A rejection is in doubt if a stale read in another shard may have caused it. `_repeat_rejected` settles that.
         if not is_rejection_in_doubt(footprint, self._rejected_in, shards):
             try:
                 if validates_first:
@@ -381,6 +387,7 @@ class Coordinator:
     ) -> Generator[Step, Any, dict[int, OpResult]]:
         """Validate the reads of a footprint and execute `ops`. Raises `Conflict` or `Rerun`."""
         contender = self.contender
+        # Try to commit with a group if there is one nearby, or if other callers wait for the keys (SAFETY 68).
         concerns_group = True
         if not self.pending.reads:  # otherwise it depends on the writes of a commit group
             has_turn_among_groups = contender.ticket.has_turn and bool(self._shared.groups.recent)
@@ -388,9 +395,9 @@ class Coordinator:
         if concerns_group:
             membership = Membership(self._shared, contender, attempt, self._new_id)
             shared = yield from membership.commit(footprint, ops, self.pending, self.left_s)
-            if shared is not None:
+            if shared is not None:  # otherwise it must commit alone
                 return dict(enumerate(shared))
-        if footprint.is_stale:
+        if footprint.is_stale:  # it has seen two versions of one key
             raise Conflict
         if attempt.has_asked_for_locks:
             yield from attempt.drop_lost_locks(self._new_id)
@@ -400,12 +407,13 @@ class Coordinator:
         if not needs_steps and footprint.requests > 1:  # the reads of a single request need no validation
             needs_steps = not can_be_read_again(footprint)
         if needs_steps:
-            omits_ops = bool(footprint.ops) and not ops
+            omits_ops = bool(footprint.ops) and not ops  # only its reads are to be validated
             shares = footprint.by_shard(shards, ()) if omits_ops else footprint.shares(shards)
             if only_read(ops):
                 replies = yield from self._commit_reads(footprint, shares, attempt)
                 yield from check_events(self._unchecked(footprint), shards, self.manager, self.left_s)
                 return replies
+            # Older nodes cannot check that a watched key has stayed missing, so the client searches the events.
             unchecked = self._unchecked(footprint) if self.watched else []
             if unchecked:
                 # The locks keep them missing from their check to the commit.
@@ -413,11 +421,11 @@ class Coordinator:
                 yield from attempt.lock_until_commit(shares, self.contender.deadline_ms)
                 yield from check_events(unchecked, shards, self.manager, self.left_s)
             return (yield from self._commit_shares(footprint, shares, attempt, writes=True))
-        if footprint.requests > 1:
+        if footprint.requests > 1:  # it has read only existing keys, so reading their versions again suffices
             versions = yield attempt.read_versions(list(footprint.reads))
             if versions != list(footprint.reads.values()):
                 raise Conflict
-        yield from attempt.abort()
+        yield from attempt.abort()  # it has succeeded and writes nothing, so this only releases any locks
         return {}
 
     def _unchecked(self, footprint: Footprint) -> list[WatchedKey]:
@@ -432,6 +440,7 @@ class Coordinator:
         namespace = self._client.namespace
         unlockable = self._shared.unlockable
         is_one_step = len(shares) == 1 and not any(map(needs_parts, shares.values()))
+        # Reading without locks saves nothing if a single ATOMIC suffices, or if the attempt already holds locks.
         must_commit = is_one_step or attempt.has_locks
         may_lock = bool(shares) and namespace not in unlockable
         if may_lock and not must_commit:
@@ -443,7 +452,7 @@ class Coordinator:
         if must_commit or may_lock:
             try:
                 return (yield from self._commit_shares(footprint, shares, attempt, writes=False))
-            except AccessDenied:
+            except AccessDenied:  # a lock needs the right to write its key (SAFETY 56)
                 if len(shares) > 1:
                     unlockable.add(namespace)
                 elif not attempt.has_asked_for_locks:  # a single share needs them only if it is sent in parts
@@ -478,6 +487,7 @@ class Coordinator:
 
     def _may_exceed_limits(self, footprint: Footprint) -> bool:
         """Return `TransactionStep.is_move` for several shards. A primary sees the keys of workers only in its own."""
+        # Moves and the bookkeeping of a task queue's workers may exceed a full quota by a bounded amount (SAFETY 60).
         if footprint.is_move():
             return True
         if not self._shared.is_of_gateway:  # other clients need not pay for the search
@@ -487,6 +497,7 @@ class Coordinator:
     def _commit_shares(
         self, footprint: Footprint, shares: Mapping[int, Share], attempt: TransactionAttempt, *, writes: bool
     ) -> Generator[Step, Any, dict[int, OpResult]]:
+        """Commit with the usual steps, and report their duration, by which concurrent commits are limited."""
         attempt.is_move = self._may_exceed_limits(footprint) if len(shares) > 1 else footprint.is_move()
         home = self.contender.home_of(shares) if len(shares) > 1 else None
         needs_versions = footprint.needs_versions

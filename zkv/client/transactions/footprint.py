@@ -144,7 +144,7 @@ class Footprint:
 
     def add_op(self, step_op: Op) -> int:
         """Append an operation in its `fitted` form, and return its index. Raises TooLarge."""
-        if ENCODED.has_attributes:
+        if ENCODED.has_attributes:  # this process has encoded objects with attributes that may be left out
             step_op = self._fitted_to_room(step_op, size_on_wire(step_op.key))
         self._grow(1, size_on_wire(step_op.key) + size_on_wire(step_op.value))
         if step_op.key in self.move_targets:
@@ -214,6 +214,7 @@ class Footprint:
             )
 
     def _grow(self, keys: int, size: int) -> None:
+        """Count further keys and bytes, or raise TooLarge without counting them."""
         if self._keys + keys > self.most_keys:
             self.check_room(keys)
         if self.size + size > self.most_bytes:
@@ -266,6 +267,7 @@ class Footprint:
         return dict(sorted(shares.items()))
 
     def _fill(self, shares: dict[int, Share], shards: int, ops: Sequence[Op]) -> Iterator[None]:
+        """Add the reads and `ops` to `shares`, and yield where other tasks may run. Raises TooLarge."""
         for number, (key, version) in enumerate(self.reads.items(), 1):
             if number % YIELD_OPS == 0:
                 yield
@@ -278,7 +280,7 @@ class Footprint:
             share.places.append(place)
             if (place + 1) % YIELD_OPS == 0:
                 yield
-        if len(ops) + self._keys > SHARE_KEYS or self.size > SHARE_BYTES:
+        if len(ops) + self._keys > SHARE_KEYS or self.size > SHARE_BYTES:  # otherwise no share can exceed a limit
             for share in shares.values():
                 _check_share(share, may_be_heavy=self.size > SHARE_BYTES)
 

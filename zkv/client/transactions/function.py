@@ -97,7 +97,7 @@ class _Stopped(Exception):
 def _call(function: BoundFunction, tx: TransactionOperations) -> Any:
     try:
         return function(tx)
-    except StopIteration as stop:
+    except StopIteration as stop:  # a generator would turn it into a RuntimeError
         if isinstance(tx, Transaction):
             raise _Stopped(stop) from None
         raise

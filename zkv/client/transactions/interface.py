@@ -134,6 +134,8 @@ class TransactionOperations(KeyOperations, TransactionView):
         self._commit_alone()
         yield from self._before_read()
         yield from self._pending.await_turn_commits()
+        # The transaction's own writes override the stored rows. Each may delete one, so that many more are read.
+        # One row beyond the limit on keys suffices for `add_range` to raise TooLarge.
         written: list[Any] = [key for key in self._written if is_tuple(key) and low <= key < high]
         values = yield from self._read_values([interval.partition + key[len(partition) :] for key in written])
         own = {key: RangeRow(key, value, 0, "") for key, value in zip(written, values, strict=True)}
@@ -182,7 +184,7 @@ class TransactionOperations(KeyOperations, TransactionView):
     def _steps(self, plan: Plan[T]) -> Procedure[T]:
         """Return the procedure that executes the plan of a method in this transaction."""
         assert not isinstance(plan, Many)
-        if not isinstance(plan, One):
+        if not isinstance(plan, One):  # it is already a procedure
             return plan
         if plan.timeout_s is not None or plan.ack or plan.op in operations.REPLICA_READS:
             raise UsageError(
@@ -372,7 +374,7 @@ class AsyncTransaction(TransactionOperations, AwaitingCollections, Awaiting):
         return self._async_calls.create(plan)
 
     def _finish(self) -> Generator[Step, Any, None]:
-        self._has_returned = True
+        self._has_returned = True  # calls that were not awaited may still read, but a write fails the attempt
         yield Invoke(self._async_calls.settle)
         yield from super()._finish()
 

@@ -189,10 +189,12 @@ def watched(argument: Any, name: str) -> tuple[Any, Consumption | None]:
     """Return a proxy and its `Consumption` for an iterator that can be used up. Return anything else as it is."""
     is_blocking = isinstance(argument, Iterator)
     is_async = isinstance(argument, AsyncIterator)
+    # Leave alone what is no iterator or both kinds, what never ends, and the client's own objects.
     if is_blocking == is_async or isinstance(argument, count | cycle | Blocking | Awaiting):
         return argument, None
     if isinstance(argument, io.IOBase) and (argument.closed or not argument.readable()):
         return argument, None
+    # A proxy would hide any special method that it does not pass on, such as `__len__`.
     members = (member for base in type(argument).__mro__[:-1] for member in vars(base).items())
     if any(key.startswith("__") and key.endswith("__") and key not in _PROXIED for key, it in members if callable(it)):
         return argument, None

@@ -48,14 +48,16 @@ def read_without_locks(
     others = {shard: share for shard, share in shares.items() if shard != pivot}
     results: dict[int, OpResult] = {}
     positioned = {shard: share for shard, share in others.items() if _needs_position(share)}
-    positions = yield from _execute(attempt, positioned, results)
+    positions = yield from _execute(attempt, positioned, results)  # the first round
     if pivot is not None:
         yield from _execute(attempt, {pivot: shares[pivot]}, results)
     # A node cannot tell whether a range has been written, and one of zkv 0.3 cannot tell it of a missing key either.
     whole = [shard for shard in positions if shares[shard].ranges or not nodes_check_since]
+    # The shards in `whole` must therefore still have the same position in the second round.
     for shard, position in positions.items():
         since = None if shard in whole else position
         others[shard] = _confirmation(shares[shard], results, since)
+    # These shards have only reads of existing keys. A few of them can join the second round as steps.
     plain = {shard: share for shard, share in others.items() if shard not in positions}
     if not positions or len(plain) > STEPS_PER_ROUND_TRIP:
         yield from _confirm_existing_keys(attempt, plain)
@@ -89,10 +91,11 @@ def _pivot_of(shares: Mapping[int, Share], busy: int | None) -> int | None:
     """Return the shard that gains most from executing its share between the rounds, if any does."""
     positioned = [shard for shard, share in shares.items() if _needs_position(share)]
     candidates = [shard for shard in positioned if not portions.needs_parts(shares[shard])]
-    if busy in candidates:
+    if busy in candidates:  # as the pivot, it cannot fail a confirmation again
         return busy
     if len(positioned) == len(candidates) == 1:  # the first round is then empty
         return candidates[0]
+    # The confirmation of a range would fail on any write to its shard.
     return next((shard for shard in candidates if shares[shard].ranges), None)
 
 

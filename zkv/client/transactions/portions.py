@@ -28,7 +28,7 @@ def needs_parts(share: Share) -> bool:
     if CALL_KEYS * len(share.ops) <= WAVE_KEYS:  # they would fit even if all were calls
         return False
     keys, _ = _load_of(share)
-    return keys - len(share.reads) > WAVE_KEYS
+    return keys - len(share.reads) > WAVE_KEYS  # only operations can be divided into parts
 
 
 def next_part(ops: Sequence[Op], staged: int) -> list[Op]:

@@ -23,19 +23,20 @@ def error_of(share: Share, reply: OpResult, shard_map: ShardMap) -> ZkvError | N
     namespace, own_key = split(op.key)  # as outside a transaction, errors omit the caller's own namespace
     is_call = op.op == operations.COLLECTION
     is_unmet_call = is_call and reply.status == wire.UNMET
-    if is_unmet_call and op.operand == REQUIRED:  # `binding_write`
+    # `binding_write` has marked a call that the function saw succeed, but that fails at the time of the commit.
+    if is_unmet_call and op.operand == REQUIRED:
         if verb_of(op.value) != "stream.add":
             return None
         return UsageError(
             f"nothing was committed, because an explicit id for {short(user_key(own_key))} is lower than the id "
             "that the commit gives to an earlier entry: give ids to all entries of a transaction, or to none"
         )
-    if is_unmet_call and op.operand:
+    if is_unmet_call and op.operand:  # a required call of an atomic pipeline
         return ConditionFailed(
             f"a call on {short(user_key(own_key))} has found no item, or its condition does not hold, so none of "
             "the operations was executed"
         )
-    is_too_much_work = reply.status == wire.TOO_LARGE and details is None
+    is_too_much_work = reply.status == wire.TOO_LARGE and details is None  # a limit on keys or values has details
     if is_call or is_too_much_work:
         call = wire.unpack(op.value) if is_call else ()
         return call_failure(reply, own_key, shard_map, call) or LockLost(

@@ -112,6 +112,7 @@ class TransactionView:
             value = self._seen[stored]
         elif version == 0:
             value = None
+        # The stored expiry is unknown here, so the operation is evaluated at the time 0: a new expiry is then a TTL.
         seen_version = _UNCOMMITTED_VERSION if version is None else version
         expires_ms = 0 if value is None else _KEPT_EXPIRY
         arguments = operations.Arguments(plan.value, plan.operand or 0, plan.ttl_ms, self._footprint.most_bytes, 0)
@@ -151,6 +152,7 @@ class TransactionView:
             calls = self._calls.get(op.key)
         is_first = self._completeness.on_write()
         try:
+            # A plain write replaces the key's last one. For a key that is used as a collection, all writes are kept.
             if calls is None and op.key in self._written and not self._keeps_put_before(op):
                 self._footprint.replace_op(self._written[op.key], op)
             else:
@@ -205,7 +207,7 @@ class TransactionView:
             self._check_writable(op.key)
             if ENCODED.has_attributes:  # the primary evaluates the call before it is buffered
                 op = self._footprint.fitted(op)
-        if not (writes or op.key in self._written):
+        if not (writes or op.key in self._written):  # a read of a key without buffered writes needs no reservation
             return (yield from self._evaluate(key, op))
         with (yield from self._reserve_key(op.key)):
             while True:
@@ -216,7 +218,7 @@ class TransactionView:
                 if before == self._write_counts[op.key]:  # otherwise another task has put or deleted the key
                     break
             if writes:
-                write = binding_write(op, call, result)
+                write = binding_write(op, call, result)  # None if the call was refused
                 if write is not None:
                     self._write(write, self._writes_to(key))
         return result
@@ -227,6 +229,7 @@ class TransactionView:
         return nullcontext()
 
     def _writes_to(self, key: StoredKey) -> CollectionWrites:
+        """Return the buffered writes to a checked key, in the form in which a primary evaluates calls after them."""
         stored = self._stored(key)
         if stored in self._calls:
             return self._calls[stored]
@@ -247,6 +250,7 @@ class TransactionView:
         return result
 
     def _evaluate_pending(self, key: StoredKey, own: Sequence[Any], op: Op) -> Generator[Step, Any, Any]:
+        """Evaluate `op` after the writes of a commit group and the rows `own`, or else return `NOT_PENDING`."""
         if not self._pending.are_possible:
             return NOT_PENDING
         result = yield from self._pending.evaluate(key, own, op, self._coordinator._new_id, self._coordinator.left_s)
@@ -337,6 +341,7 @@ class TransactionView:
                 return 0 if self._seen[stored] is None else None
             exists = yield from self._read_metadata(operations.EXISTS, key)
             if stored not in reads and stored not in self._written:
+                # No read was recorded, so the answer has come from a commit group's pending writes.
                 return None if exists else 0
         if stored not in self._written:
             return reads[stored]
@@ -390,6 +395,7 @@ class TransactionView:
         last = self._footprint.ops[self._written[stored]]
         if last.op == operations.DELETE:
             return None
+        # `ttl_ms` is a duration or, from `FIXED` on, a cluster time. It is the answer if that form is asked for.
         if last.op in (operations.PUT, operations.TOUCH):
             if not last.ttl_ms:
                 return operations.NO_EXPIRY
@@ -471,7 +477,7 @@ def read_atomically(client: PlanRunner, keys: Sequence[StoredKey], limit_ms: flo
     coordinator = Coordinator(client, limit_ms)
 
     def body(footprint: Footprint, attempt: TransactionAttempt) -> Generator[Step, Any, list[Any] | None]:
-        if coordinator.contender.may_lock:
+        if coordinator.contender.may_lock:  # False once the nodes have denied it a lock
             return (yield from TransactionView(client, coordinator, footprint, attempt)._read_values(keys))
         for key in keys:  # the keys are busy, and a read within the commit leaves writers less time to interfere
             footprint.add_op(Op(operations.GET, stored_key(client.namespace, key)))

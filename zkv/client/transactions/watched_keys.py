@@ -93,6 +93,7 @@ def _since(reply: OpResult, shard_map: ShardMap, shard: int) -> int:
     created = shard_map.shards[shard].created_epoch
     if reply.version:
         return reply.version
+    # A version has the epoch in its high bits, so this precedes all writes since the shard was last reset.
     return created << wire.COUNTER_BITS if created > 1 else 0
 
 
@@ -124,7 +125,7 @@ def check_events(
     for key, _, token, _ in missing:
         assert token is not None
         ask = partial(_events_after, key, shard_of(key, shards), manager)
-        present: OpResult = yield ask(wire.NOW, left_s())
+        present: OpResult = yield ask(wire.NOW, left_s())  # its version is the shard's present position
         while token != present.version:
             page: OpResult = yield ask(token, left_s())
             if page.status:  # events are lost

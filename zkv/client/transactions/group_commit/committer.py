@@ -43,7 +43,7 @@ class GroupCommitter:
         group = self.group
         try:
             try:
-                yield from group.sealed.wait(self._seal_ms)
+                yield from group.sealed.wait(self._seal_ms)  # until a caller seals it, or its time is up
                 self._shared.groups.seal(group)
                 replies = yield from self._commit(shards)
                 self._deliver(replies)
@@ -73,7 +73,7 @@ class GroupCommitter:
                 whole.needs_versions = True
             for key, version in member.reads.items():
                 whole.add_read(key, version)
-        if whole.is_stale or group.is_abandoned:
+        if whole.is_stale or group.is_abandoned:  # members have read different versions of a key, or one has left
             raise Conflict
         attempt.is_move = all(member.footprint.is_move() for member in group.members)  # a refused one commits alone
         shares = whole.shares(shards)
@@ -86,13 +86,14 @@ class GroupCommitter:
             for shard in shares.keys() & attempt.contended:
                 self._shared.hot_keys.add(shares[shard].keys)
             raise
-        self._is_deciding = self._shared.groups.bind(group)
+        self._is_deciding = self._shared.groups.bind(group)  # False if a member has left
         if not self._is_deciding:
             raise Conflict
         needs_versions = whole.needs_versions or group.has_outside_readers
         return (yield from attempt.decide(prepared, writes=True, needs_versions=needs_versions))
 
     def _deliver(self, replies: Mapping[int, OpResult]) -> None:
+        """Give each member the replies to its operations, and record the version that each written key now has."""
         first = 0
         versions = {}
         for member in self.group.members:
@@ -106,6 +107,7 @@ class GroupCommitter:
     def _fail(self, error: ZkvError | None) -> None:
         """Give an error to the member whose operation has caused it, or else to all."""
         first = 0
+        # For a conflict, `error` is None, and the members simply run again.
         place = self._attempt.rejected_place
         for member in self.group.members:
             if place is None or first <= place < first + len(member.ops):

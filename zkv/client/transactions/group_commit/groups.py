@@ -123,7 +123,7 @@ class CommitGroup:
     def add(self, member: Member, others: Sequence[CommitGroup]) -> None:
         """Append the members of other groups, which conflict neither with this nor each other, and then `member`."""
         was_intact = self.is_intact
-        self.is_intact = False
+        self.is_intact = False  # stays so if an exception interrupts this method, and the group is never decided
         for other in others:
             if other.is_abandoned:
                 was_intact = False
@@ -195,10 +195,12 @@ class CommitGroups:
             groups = self.conflicting(keys, written_keys(member.ops))
             if not _follows(member, pending, groups):
                 raise Rerun
+            # It has read the writes of a group that has ended or is overdue.
             if any(read.writes.group not in groups for read in pending):
                 return None
             if groups:
-                if not has_locks and _can_merge(groups):
+                if not has_locks and _can_merge(groups):  # the locks of a member cannot pass to an existing group
+                    # The group that has locks absorbs the others, because its transaction id must remain.
                     first, *others = sorted(groups, key=lambda group: not group.has_locks)
                     first.add(member, others)
                     first.idle_from_ms = self._clock()
@@ -218,7 +220,7 @@ class CommitGroups:
         with self._mutex:
             member.has_left = not member.is_bound
             if member.group is not None and not member.group.sealed.is_set:
-                member.group.end()
+                member.group.end()  # the group cannot commit any more, so its other members need not wait
             return member.has_left
 
     def seal(self, group: CommitGroup) -> None:

@@ -51,7 +51,7 @@ class Membership:
         """
         self._attempt.check_process()
         for _ in range(2):  # if the present groups cannot take it, it may open the next one
-            pending.settle()
+            pending.settle()  # reads from groups that have ended become ordinary reads
             member = None
             if ops or pending.reads:
                 member = self._new_member(footprint, ops, 1000 * left_s())
@@ -59,6 +59,7 @@ class Membership:
                 replies = yield from self._commit_as(member, pending)
                 if replies is not None:
                     return replies
+            # It has not joined, so it waits for the groups whose writes it has read or would conflict with.
             groups = [read.writes.group for read in pending.reads]
             if ops and self._contender.ticket.has_turn and not self._attempt.has_locks:
                 groups += self._shared.groups.conflicting(footprint.keys, written_keys(ops))
@@ -66,11 +67,12 @@ class Membership:
                 break
             yield from self._contender.await_groups(groups)
         pending.settle()
-        if pending.reads:
+        if pending.reads:  # it depends on writes that are still not committed
             raise Rerun
         return None
 
     def _new_member(self, footprint: Footprint, ops: Sequence[Op], left_ms: float) -> Member | None:
+        """Return the run as a member for a group, or None if it cannot be one."""
         shared = self._shared
         contender = self._contender
         if not contender.may_join or not fits_group(footprint):
@@ -101,7 +103,7 @@ class Membership:
         try:
             may_open = self._is_worth_a_group(member)
             new = groups.join(member, pending.reads, may_open=may_open, has_locks=attempt.has_locks)
-            if new:
+            if new:  # it has opened a group; if it has joined one, only `member.group` is set
                 committer = GroupCommitter(new, shared, attempt, self._new_id)
                 has_started = yield Detach(committer.run(self._contender.shards))
                 if not has_started:
@@ -114,6 +116,7 @@ class Membership:
             if not shared.queues.any_busy(list(group.writes)):  # nobody is about to join
                 group.sealed.set()
             yield from member.ended.wait(lambda: member.overdue_ms)
+            # It is bound, so the group may be committing its writes, and it must await the outcome.
             if member.replies is None and not groups.leave(member):
                 yield from member.ended.wait(lambda: member.deadline_ms)
         except ClosedError as error:
@@ -125,10 +128,12 @@ class Membership:
         return self._outcome_of(member)
 
     def _outcome_of(self, member: Member) -> list[OpResult]:
+        """Return the member's results. Raises `Rerun` unless its writes may have been committed (SAFETY 48)."""
         if member.replies is not None:
             return member.replies
         if member.is_bound and not only_read(member.ops):
             text = "no reply came in time to the commit of the transaction: see `zkv status`, or raise timeout_s"
+            # The members share the error, so each raises a copy.
             raise copy(member.error) or TimedOut(text, outcome_unknown=True)
         if member.error is not None:  # it may have caused the error, so it must now commit alone
             self._contender.may_join = False

@@ -50,7 +50,7 @@ class PendingReads:
         writes = self._open_writes(key)
         if writes is not None:
             length = at = len(writes.ops)
-            while at > 1 and writes.ops[at - 1].op == operations.TOUCH:
+            while at > 1 and writes.ops[at - 1].op == operations.TOUCH:  # a TOUCH leaves the value as it is
                 at -= 1
             last = writes.ops[at - 1]
             if last.op in _WHOLE_VALUES:
@@ -69,7 +69,7 @@ class PendingReads:
         earlier = [] if writes is None else writes.ops[:]
         if writes is not None and all(map(is_predictable, earlier)):
             rows = [*map(_row, earlier), *own]
-            name, drafted = _take_draft(writes, rows) or (new_id(), 0)
+            name, drafted = _take_draft(writes, rows) or (new_id(), 0)  # the draft's id, and its number of rows
             value = wire.pack((name, drafted, [*rows[drafted:], _row(op)]))
             writes.group.idle_from_ms = inf  # sealing would waste this request, which a busy node answers late
             reply, shard_map = yield One(operations.DRAFT, key, lambda *both: both, value=value, timeout_s=left_s())
@@ -109,13 +109,16 @@ class PendingReads:
             if not writes.group.ended.is_set:
                 self.reads.append(read)
                 continue
+            # The group has not committed, or a later member has written the key after this read.
             if writes.version is None or length != len(writes.ops):
                 raise Rerun
+            # The group has committed its writes on another stored version than the one that this run has seen.
             if base not in (None, writes.group.reads.get(writes.key)):
                 raise Rerun
             self._footprint.add_read(writes.key, writes.version)
 
     def _open_writes(self, key: StoredKey) -> PendingWrites | None:
+        """Return the writes of an open group to a key, or None if there are none or this run must not read them."""
         if self._contender.may_join and key not in self._footprint.reads and fits_group(self._footprint):
             for group in self._groups.recent:
                 if key in group.writes and not group.sealed.is_set:

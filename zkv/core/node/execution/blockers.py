@@ -35,6 +35,7 @@ class Blocker(NamedTuple):
 
 def wait_ms_of(request: ClientRequest, free_keys: Collection[Key]) -> float:
     """Return how long a blocked request may wait. A retry has only the operations that were blocked before."""
+    # Operations on free keys wait with it, and a first attempt takes up room in its client's window (SAFETY 58).
     return BRIEF_WAIT_MS if free_keys or request.attempt == 1 else MAX_WAIT_MS
 
 

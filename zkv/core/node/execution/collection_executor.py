@@ -81,7 +81,7 @@ class CollectionExecutor:
             versions[at] = unapplied_version or self.state.storage.store.version(shard, key)
             if status:
                 reply.set_status(at, status)
-                if status not in wire.FAILED:
+                if status not in wire.FAILED:  # it was refused for now, and the client will send it again
                     busy.add(key)
         if joined:
             joined.apply()
@@ -101,8 +101,9 @@ class CollectionExecutor:
             raise Failed(wire.BUSY)
         if self._joined:
             self._joined.make_way(key, request.values[at])
+        # Eviction must know which keys are used, and an entry that is due must expire before the call sees it.
         must_note_access = steps.memory.is_active or steps.expiration.is_behind
-        if must_note_access and not steps.access(shard, [key]):
+        if must_note_access and not steps.access(shard, [key]):  # the key is due to expire, but locked
             raise Failed(wire.BUSY)
         if request.op == operations.DRAFT:
             return self._packed(self._continue_draft(request.client, shard, key, request.values[at]))
@@ -119,6 +120,7 @@ class CollectionExecutor:
         return self._stage_and_apply(shard, request, at, ops[:1])  # a full node decides for each operation of a series
 
     def _stage_and_apply(self, shard: int, request: ClientRequest, at: int, ops: Sequence[Op]) -> Any:
+        """Evaluate `ops`, apply their writes or add them to `_joined`, and return the packed result."""
         steps = self.steps
         writes = request.op in operations.WRITES
         staging = Staging(steps.primary, steps.memory, shard, is_dry=not writes)
@@ -127,11 +129,11 @@ class CollectionExecutor:
             results = self._evaluate_series(staging, ops)
         else:
             for index, op in enumerate(ops):
-                _, _, result = self._evaluate(staging, index, op)
+                _, _, result = self._evaluate(staging, index, op)  # only the last result is wanted
         joined = self._joined
         if joined and staging.rows:
             may_join = not staging.pops and joined.admit(staging.rows)
-            if not may_join:
+            if not may_join:  # this call is applied alone, after the joined ones, which have lower versions
                 joined.apply()
                 joined = None
         if writes and staging.rows and not joined:
@@ -151,10 +153,12 @@ class CollectionExecutor:
             return packed
         writer = wire.new_tuple(Writer, (request.client, request.batch, request.watermark, request.index_at(at)))
         updated = staging.dependencies.updated_keys(staging.rows) if steps.primary.open_flushes.flushes else ()
+        # A session never drops a result that is marked as popped, because no other copy remains (SAFETY 52).
         kept_result = ExtType(CODE_POPPED, packed) if staging.pops else packed
         return steps.apply(writer, shard, staging.rows, kept_result, updated)
 
     def _replace(self, shard: int, request: ClientRequest, at: int, op: Op) -> Any:
+        """Apply one instalment of a load, and return the packed generation of the collection that it builds."""
         replacement = Replacement(self.steps.primary, self.steps.memory, shard, op.key)
         expires_ms = self.state.cluster_ms + op.ttl_ms if op.ttl_ms else 0
         try:
@@ -184,12 +188,12 @@ class CollectionExecutor:
                 results.append((status, version, result))
             except Failed as failure:
                 undo()
-                if failure.status in wire.FAILED:
+                if failure.status in wire.FAILED:  # a final status, which becomes the result of this operation
                     result = failure.result
                     if not is_call:
                         result = result[1]  # only the details, without the index of the operation
                     results.append((failure.status, 0, result))
-                elif results:
+                elif results:  # refused for now: the client sends this operation and the later ones again
                     break
                 else:
                     raise
@@ -205,7 +209,7 @@ class CollectionExecutor:
         *writes, wanted = call.ops
         draft = self.drafts.take(owner, base)
         if draft is None or not call.start <= draft.count <= call.start + len(writes):
-            if call.start:
+            if call.start:  # the request lacks the earlier writes, so the client must send them all again
                 self.state.counters["drafts missed"] += 1
                 raise Failed(wire.UNMET)
             draft = Draft(Staging(self.steps.primary, self.steps.memory, shard, is_dry=True), base)
@@ -258,4 +262,5 @@ def _puts_back(request: ClientRequest, at: int) -> bool:
 
 
 def _work_of(staging: Staging) -> int:
+    """Return the work that a staging has caused so far, as the number of bytes that take as long to copy."""
     return staging.copied_bytes + WORK_WEIGHT * staging.work_bytes + ROW_BYTES * len(staging.rows)

@@ -113,6 +113,7 @@ class DumpBarrier:
         self._dumps: dict[int, _Dump] = {}
         """Client -> its dump, least recently active first."""
         self._blocked_since_ms = 0.0
+        """Since when the dumps of operators have asked to block transactions without a break."""
         self._user_period_ms = -inf
         """When the last period of `USER_PERIOD_MS` began."""
         self._unread: dict[int, int] = {}
@@ -143,12 +144,13 @@ class DumpBarrier:
         dump = self._dumps.pop(request.client, None) or _Dump(user_of(reply.route))
         dump.used_ms = now_ms
         if request.op == operations.RELEASE:
-            first_needed = min(operands)
+            first_needed = min(operands)  # the lowest shard that the dump has yet to read
             dump.blocks_until_ms = -inf
             dump.pinned = {shard: copy for shard, copy in dump.pinned.items() if shard >= first_needed}
             self._end_hold(dump)
             reply.columns()  # the operations have no results, but each needs a version
         else:
+            # The dumps of zkv 0.2 to 0.4 name no round. The operand is the duration of the pause in milliseconds.
             this = Round.unpacked(request.values[0]) if request.values else None
             if _is_new(this, dump.round):
                 self._begin_round(dump, this, namespace_of_dump(request.keys[0]), min(max(operands), MAX_BLOCK_MS))
@@ -161,6 +163,7 @@ class DumpBarrier:
 
     def _drop_one(self, newcomer: int, reply: PendingReply, chosen: Iterable[int]) -> None:
         """Displace a dump, or tell the new one to wait. If running dumps displaced each other, none might finish."""
+        # Choose the least recently active dump of the user that has the most.
         users = [dump.user for dump in self._dumps.values() if dump.is_of_user]
         client = max(self._dumps, key=lambda client: users.count(self._dumps[client].user))
         old = self._dumps[client]
@@ -172,14 +175,14 @@ class DumpBarrier:
             client = newcomer
             _, values = reply.columns()
             for at in chosen:
-                values[at].append(True)
+                values[at].append(True)  # tells the dump that this node has no room for it, so it starts again later
         del self._dumps[client]
 
     def _begin_round(self, dump: _Dump, this: Round | None, namespace: str | None, pause_ms: float) -> None:
         """Replace the block and the hold of the previous round. Only the CONFIRM of a HOLD keeps its pins."""
         now_ms = self.state.now_ms
         self._end_hold(dump)
-        confirmed = this
+        confirmed = this  # the round whose pins remain valid
         if this is not None and this.kind == CONFIRM:
             confirmed = Round(this.number - 1, HOLD)
         if namespace != dump.namespace or dump.round != confirmed:
@@ -208,15 +211,16 @@ class DumpBarrier:
             shard = reply.shards[at]
             versions[at] = store.locks.marks.get(shard, 0)
             values[at] = [any(store.locks.prepared(shard)), self._needs_format_2(shard)]
-            if this is None:
+            if this is None:  # an older dump, which compares marks
                 dump.pinned[shard] = None
-                self._unread.pop(shard, None)
+                self._unread.pop(shard, None)  # it has now read the mark, so the next PREPARE must write a new one
                 continue
             epoch = self.state.map.shards[shard].epoch
             position = store.positions[shard]
             if this.kind == HOLD and this == dump.round:
                 dump.pinned[shard] = None
                 dump.unwritten[shard] = epoch, position
+            # Report the position of the HOLD again if only the node itself has written since, as for an expiry.
             if this == dump.round and shard in dump.unwritten:
                 pinned_epoch, pinned_position = dump.unwritten[shard]
                 if pinned_epoch == epoch:
@@ -277,6 +281,7 @@ class DumpBarrier:
         return False
 
     def _needs_format_2(self, shard: int) -> bool:
+        """Return whether a shard has tuple keys or members of collections, which format 1 of dump files lacks."""
         store = self.state.storage.store
         return shard in store.index or shard in store.collections.members
 
@@ -296,7 +301,7 @@ class DumpBarrier:
             return
         for shard in dict.fromkeys(part.shards):
             self._copy_for(dumps, shard)
-        if part.client != SYSTEM:
+        if part.client != SYSTEM:  # the node's own writes have the client id `SYSTEM`
             for dump in dumps:
                 dump.record_writes(zip(part.shards, part.keys, strict=True))
 
@@ -305,6 +310,7 @@ class DumpBarrier:
     def blocks_new_transactions(self) -> bool:
         """Return whether a step that would create a record must wait."""
         now_ms = self.state.now_ms
+        # A block that is renewed without a break applies only in every other period of `MAX_BLOCK_MS`.
         if self._has_block(of_users=False) and (now_ms - self._blocked_since_ms) % (2 * MAX_BLOCK_MS) < MAX_BLOCK_MS:
             return True
         return self._may_users_block() and self._has_block(of_users=True)
@@ -322,7 +328,7 @@ class DumpBarrier:
         for dump in self._dumps.values():
             dump.record_writes((shard, row[0]) for row in rows)
         epoch = self.state.map.shards[shard].epoch
-        if self._unread.get(shard) == epoch:
+        if self._unread.get(shard) == epoch:  # no dump has read the present mark, so it need not change
             return []
         self._unread[shard] = epoch
         self._copy_for(self._dumps.values(), shard)
@@ -348,7 +354,7 @@ class DumpBarrier:
     def _begin_copy(self, shard: int, namespace: str | None) -> TableCopy | None:
         """Begin a copy of a shard. One step can write to all shards, so it leaves most copies to chores."""
         store = self.state.storage.store
-        if self._step_ms != self.state.now_ms:
+        if self._step_ms != self.state.now_ms:  # the clock is read once in each step, so this is a new step
             self._step_ms = self.state.now_ms
             self._copied = 0
         has_time = fits_into_step(self._copied + 1)

@@ -99,6 +99,7 @@ class ItemWaits:
         self._group_lines = 0
         self._written: OrderedDict[Key, None] = OrderedDict()
         self._due: dict[Topic, None] = {}
+        # The items are (time, tie breaker, topic, waiter). The waiter is None for the check of a line.
         self._timers: list[tuple[float, int, Topic, Waiter | None]] = []
         """A heap of the times at which a line is checked or an AWAIT ends. None is more than `IDLE_POLL_MS` ahead."""
         self._numbers = count()
@@ -228,23 +229,24 @@ class ItemWaits:
             room -= 1
             state_key = streams.state_key(listeners.shard, header_of(store.value(listeners.shard, key)))
             version = 0 if state_key is None else store.version(listeners.shard, state_key)
-            if not version or version != listeners.state_version:
+            if not version or version != listeners.state_version:  # 0: the key holds no stream
                 listeners.state_version = version
                 self._due.update(listeners.topics)
                 room -= len(listeners.topics)
 
     def _check(self, topic: Topic, line: _Line) -> None:
+        """Wake as many waiters of a line as its items call for, and schedule its next check."""
         now_ms = self.state.now_ms
         if self.state.map.shards[line.shard].primary != self.state.boot:
             self._wake(topic, line, len(line.waiters), wire.MOVED)
             return
         items, due_ms = self._items(topic, line)
-        wanted = _waiters_for(line, items - line.woken)
+        wanted = _waiters_for(line, items - line.woken)  # for the items that nobody has been woken for
         line.woken = items
         if not items:
             line.recheck_ms = inf
             line.round_size = 0
-        elif now_ms >= line.recheck_ms:
+        elif now_ms >= line.recheck_ms:  # items remain, so the clients that were woken may have died
             line.recheck_ms = now_ms + RECHECK_MS
             wanted = line.round_size = max(_waiters_for(line, items), 2 * line.round_size)
         else:
@@ -263,6 +265,7 @@ class ItemWaits:
     def _items(self, topic: Topic, line: _Line) -> tuple[int, float]:
         """Return the number of items that a pop could get, and when that may change without a write."""
         state = self.state
+        # The shard is being taken over, or cluster time is not known yet: look again soon.
         if line.shard not in self.primary.active or not state.cluster_ms:
             return 0, state.now_ms + RECHECK_MS
         header = header_of(state.storage.store.value(line.shard, topic.key))
@@ -298,7 +301,7 @@ class ItemWaits:
     def _send(self, reply: PendingReply, status: int, has_item: bool) -> None:
         if self._polls.pop(reply, None) is not None:
             self._shares.add(user_of(reply.route), -1)
-        reply.versions = [int(has_item)]
+        reply.versions = [int(has_item)]  # the reply to an AWAIT has its answer in place of a version
         if status:
             reply.set_status(0, status)
         self.state.outbox.send_reply(reply)

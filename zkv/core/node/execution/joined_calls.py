@@ -49,6 +49,7 @@ class JoinedCalls:
         """Return whether the staged rows of a call or series may be added, because they certainly have room."""
         memory = self._steps.memory
         (key, header, _) = rows[-1]
+        # Only a call that writes nothing but the header of an inline collection can be joined.
         if not inline.is_inline(header) or any(row[0] != key for row in rows):
             return False
         if not memory.is_active:
@@ -61,7 +62,7 @@ class JoinedCalls:
         place = self._request.index_at(at)
         versions = self._steps.primary.next_versions([shard] * len(rows))
         for version, (key, value, expires_ms) in zip(versions, rows[:-1], strict=False):
-            self._rows.append((place, shard, version, key, value, None, expires_ms))
+            self._rows.append((place, shard, version, key, value, None, expires_ms))  # only the last has a result
         key, value, expires_ms = rows[-1]
         self._rows.append((place, shard, versions[-1], key, value, result, expires_ms))
         self.versions[key] = versions[-1]

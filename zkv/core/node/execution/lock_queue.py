@@ -72,12 +72,15 @@ class Place:
     number: int
     client: int
     takes_locks: bool
+    """Whether the request is a LOCK step."""
     until_ms: float = inf
     """When the wait ends, or when the place is given up if nothing waits in it."""
     claims: Sequence[tuple[int, Claim]] = ()
     size: int = 0
     waiter: Waiter | None = None
+    """None while no request waits in it, as when it is kept for a retry."""
     is_for_next_write: bool = False
+    """Whether it is kept for its client's next write, after a compare-and-swap that has waited in vain."""
     user: int | None = None
 
 
@@ -133,6 +136,7 @@ class LockQueue:
 
     def may_wait(self, op: int | bytes, shard: int, key: bytes) -> bool:
         """Return whether a step waits for the locks of others. If not, it fails on them."""
+        # Waiting could deadlock for a PREPARE, or for a transaction that already holds locks in this shard.
         return op != operations.PREPARE and self.state.storage.store.locks.find(shard, key) is None
 
     def blocks_step(self, op: int | bytes, shard: int, key: bytes, claim: Claim) -> bool:
@@ -150,7 +154,7 @@ class LockQueue:
 
     def has_precedence(self, shard: int, key: bytes, claim: Claim) -> bool:
         """Return whether a request waits for a part of `claim`, and goes before the transaction `key`."""
-        number = self.places[key].number if key in self.places else inf
+        number = self.places[key].number if key in self.places else inf  # a newcomer is behind all places
         return any(
             at == shard and claim.conflicts_with(other)
             for place in self._by_shard[shard]
@@ -178,6 +182,8 @@ class LockQueue:
             if blocker is not None and request.may_wait_for_lock:
                 self._add(name, request, reply, blocker)
                 return True
+            # The request is about to run, so its client's earlier writes to the same keys must go first (SAFETY 24).
+            # Executing those can change the locks, which is why the loop then looks for a blocker again.
             if request.client not in self._by_client:
                 break
             used = named_keys(request) if blocker is None else blocker.free_keys
@@ -187,7 +193,7 @@ class LockQueue:
             self._end_lock_steps(request.keys)
         if place is None:
             return False
-        if blocker is not None and blocker.claims:
+        if blocker is not None and blocker.claims:  # its wait is over, but it is still blocked
             self._keep_for_retry(place, request, reply, blocker)
         elif place.takes_locks:
             place.until_ms = -inf  # the step needs its place while it is executed
@@ -237,7 +243,7 @@ class LockQueue:
         if request.writes:
             self._order.hold(request.arrival, request).end_wait = partial(self._release, place)
         self._set_claims(place, blocker.claims)
-        limit_ms = wait_limit_ms(request.op, request.operands)
+        limit_ms = wait_limit_ms(request.op, request.operands)  # 0 unless the client has limited the wait
         if limit_ms:
             place.until_ms = state.now_ms + min(blocker.wait_ms, limit_ms)
         else:
@@ -299,7 +305,7 @@ class LockQueue:
                 if not awaited.isdisjoint(writes):  # it is behind a LOCK that still waits
                     continue
                 if not work_queue.may_resume(is_first=is_first):
-                    released |= shards
+                    released |= shards  # the next tick continues with them
                     self.state.timer.request()
                     return False
                 if place.waiter.blocker.is_blocking():
@@ -348,10 +354,10 @@ class LockQueue:
         if place.takes_locks and _waits_in_line(waiter.blocker):
             self.state.stats.latency.exclude_wait(waiter.arrival.frame, waiter.since_ms, self.state.now_ms)
         if waiter.writes:
-            self._order.hold(waiter.arrival).end_wait = None
-        retry_ms = BUSY_MS if must_be_refused(waiter.blocker) else 0
+            self._order.hold(waiter.arrival).end_wait = None  # it is still held, but no longer for a lock
+        retry_ms = BUSY_MS if must_be_refused(waiter.blocker) else 0  # with 0, it is executed
         self._execute(waiter.arrival, retry_ms)
-        if place.until_ms == -inf:
+        if place.until_ms == -inf:  # `holds` has not kept the place
             self._remove(place)
 
     def _remove(self, place: Place) -> None:

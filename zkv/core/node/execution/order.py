@@ -110,6 +110,7 @@ class RequestOrder:
         return list(takewhile(lambda held: held.arrival.number < request.arrival.number, requests))
 
     def _conflicts(self, held: HeldRequest, keys: set[Key] | None) -> bool:
+        """Return whether a held request protects one of `keys`, or any key if that is None."""
         if held.keys is None:
             request = self._read(held.arrival)
             held.keys = frozenset() if request is None else _keys_to_protect(request)

@@ -72,6 +72,7 @@ class Parts(Draft):
         self._is_kept: list[bool] = []
         """For each staged row, False if a later one makes it unnecessary."""
         self._kept = self._bytes = 0
+        """The number of rows that are still to be written, and the size of all staged rows and results."""
         self._inline_bytes: dict[Key, int] = {}
         """The size of each key's last inline header. `Staging` does not keep the members of earlier ones."""
         self._new_members: dict[int, Collection] = {}
@@ -100,7 +101,7 @@ class Parts(Draft):
                 undo()
                 if self.count == first:
                     raise
-                break
+                break  # the client sends this operation again, as the first of the next part
             self._record(step_op, result)
             if len(staging.rows) >= most_rows or staging.work_bytes >= PART_WORK_BYTES:
                 break
@@ -112,6 +113,7 @@ class Parts(Draft):
     def _exceeds_share(self) -> bool:
         """Return whether the parts so far are more than a transaction may do in one shard."""
         staging = self.staging
+        # These rows are left for the concluding write, since the members of new collections can be written ahead.
         final_rows = self._kept - len(self._new_members) - max(0, staging.extra_rows)
         if final_rows > SHARE_ENTRIES or self.count > SHARE_ENTRIES:
             return True
@@ -120,9 +122,10 @@ class Parts(Draft):
         return max(self._bytes, staging.copied_bytes) > 2 * SHARE_BYTES
 
     def _record(self, step_op: Op, result: Result) -> None:
+        """Account for an operation that has just been staged, and mark the earlier rows that it makes needless."""
         if step_op.key not in self._versions:
             self._versions[step_op.key] = self.staging.stored_version(step_op.key)
-        if step_op.op == operations.COLLECTION and step_op.operand:
+        if step_op.op == operations.COLLECTION and step_op.operand:  # flags such as `ALONE`
             self.returns_items = True
         self._results.append(result)
         self.count += 1

@@ -54,6 +54,7 @@ class Replacement(Staging):
         return rows, collection.generation
 
     def _forget(self) -> None:
+        """Stop listing the unfinished collection. Its members are then garbage, unless a header names them."""
         if self._unfinished.pop((self._shard, self._key), None):
             self.state.timer.request()
 
@@ -62,7 +63,7 @@ class Replacement(Staging):
         self._unfinished.drop_stale(self.state.map, self.state.now_ms)
         if not instalment.number:
             self._forget()
-            self._entries[self._key] = 0, None, 0
+            self._entries[self._key] = 0, None, 0  # the calls see a missing key, and so create a new generation
             return
         earlier = self._unfinished.get((self._shard, self._key))
         expected = (instalment.generation, instalment.number)
@@ -89,6 +90,7 @@ class Replacement(Staging):
         first_verb = calls[0][0]
         kind = VERBS[first_verb].kind
         if instalment.if_absent and self._store.value(self._shard, self._key) is not None:
+            # A stream that has never had an entry counts as absent, and passes its groups on to the new one.
             unused = self._unused_stream() if kind == STREAM else None
             if unused is None:
                 raise Failed(wire.UNMET, wire.pack(KEPT))
@@ -120,6 +122,7 @@ class Replacement(Staging):
         return list(rows.values())
 
     def _set_aside(self, collection: Collection, instalment: Instalment) -> list[Row]:
+        """Return the admitted rows of an instalment other than the last, and list its collection as unfinished."""
         rows = self._members(collection) or [(collection.prefix, self._key, 0)]  # a retry needs a result (SAFETY 24)
         registry = self._store.collections
         namespace = owner_of(self._key)
@@ -143,6 +146,7 @@ class Replacement(Staging):
         return rows
 
     def _swap(self, collection: Collection, expires_ms: int) -> list[Row]:
+        """Return the admitted rows of the last instalment. They end with the header, which replaces the key's value."""
         rows = self._members(collection)
         if collection.kind == STREAM:
             rows += self._last_rows_of(collection)
@@ -161,6 +165,8 @@ class Replacement(Staging):
         if is_exact and unpack_id(end)[0] >= self.state.cluster_ms:  # the clock would assign these ids again
             state = state._replace(last=max(state.last, end), clock_ms=max(state.clock_ms, unpack_id(end)[0]))
         rows: list[Row] = [(stream.prefix + STATE, state.packed(), 0)]
+        # Workers need a number above the versions of all earlier streams (`streams.first_version`). The generation
+        # is not enough if another stream may have been written under the key since the first instalment.
         if not stream.is_new and not 0 < self.stored_version(self._key) < stream.generation:
             rows.append((stream.prefix + SWAP_VERSION, self._new_generation(), 0))
         return rows

@@ -70,6 +70,7 @@ class Resolver:
         self._finished: dict[int, list[bytes]] = {}
         """Shard -> the keys of the records that the next sweep deletes."""
         self._rotate_ms = -inf
+        """When the remembered versions of finished intents are next aged."""
 
     @property
     def _finishes_at_once(self) -> bool:
@@ -90,9 +91,10 @@ class Resolver:
                 home = unreported.pop((shard, key))
                 if self.steps.lock_queue.places:
                     self.steps.lock_queue.after_step()
-                if not self._finishes_at_once:
+                if not self._finishes_at_once:  # the client then sends FINISH itself
                     continue
                 if home != shard:  # report it also if a client has finished the intent
+                    # The intent is gone, so handling this APPLY only sends FINISHED to the home.
                     self.on_message(Resolve(APPLY, split_internal(key)[1], home, shard))
                     continue
                 record = locks.find(shard, key)
@@ -109,7 +111,7 @@ class Resolver:
         now_ms = self.state.now_ms
         if now_ms >= self._rotate_ms:
             self._rotate_ms = now_ms + self._abandoned_after_ms
-            self.state.storage.store.locks.finished.expire()
+            self.state.storage.store.locks.finished.expire()  # the versions kept for a client's late FINISH
         if now_ms >= self._sweep_ms:
             self._sweep()
         due_ms = self._resolve_abandoned()
@@ -140,6 +142,7 @@ class Resolver:
 
     def _timeout_ms(self, own: OpenTransaction) -> float:
         """Return how long a record or intent may stay unchanged before its primary acts."""
+        # No client will finish the participants, so the home soon repeats its report.
         if own.intent.state == COMMITTED and not own.is_finished and self._finishes_at_once:
             return RETRY_MS + 2 * self.state.settings.round_trip_ms
         return self._abandoned_after_ms + own.grace_ms
@@ -155,6 +158,7 @@ class Resolver:
                     own.seen_ms = now_ms
                 if shard not in self.primary.active:
                     continue
+                # `aborted_ms` is infinite unless a client has sent ABORT, which ends the wait at once.
                 abandoned_ms = min(own.seen_ms + self._timeout_ms(own), own.aborted_ms)
                 if now_ms >= abandoned_ms:
                     abandoned.append((abandoned_ms, shard, key, own))
@@ -164,6 +168,7 @@ class Resolver:
             self._retry_ms = -inf
             return due_ms
         self._on_activity()  # also between retries, or the leases could have lapsed again by each of them
+        # The retries slow down as the youngest abandoned transaction ages.
         overdue_ms = now_ms - max(abandoned_ms for abandoned_ms, _, _, _ in abandoned)
         interval_ms = min(max(RETRY_MS, overdue_ms / 10), RETRY_MAX_MS)
         is_due = now_ms >= self._retry_ms
@@ -180,7 +185,7 @@ class Resolver:
             must_ask_at_once = is_aborted and not own.has_asked
             if is_due or must_ask_at_once:
                 own.has_asked = is_aborted
-                is_overdue = now_ms >= abandoned_ms + RETRY_MS
+                is_overdue = now_ms >= abandoned_ms + RETRY_MS  # the first message takes no relay
                 self._resolve(shard, key, own, relays if is_overdue else None)
         return min(due_ms, self._retry_ms)
 
@@ -201,6 +206,7 @@ class Resolver:
         self._routes.send(Resolve(QUERY, transaction, own.intent.home, shard), relays)
 
     def _resolve_record(self, shard: int, key: bytes, record: OpenTransaction, relays: list[int] | None) -> None:
+        """Abort an undecided transaction, delete a finished one, or tell its remaining participants to apply it."""
         if record.intent.state != COMMITTED:
             self.state.counters["transactions aborted by nodes"] += 1
             self.steps.discard(RESOLVER, shard, key)
@@ -245,8 +251,9 @@ class Resolver:
 
     def on_message(self, message: Resolve, way_back: list[int] | None = None) -> None:
         """Handle a RESOLVE from the primary of another shard, which may be this node."""
+        # `way_back` has the process from which the message came. It may be a relay, so answers are also sent there.
         verb, transaction, home, participant, _ = message
-        shard = message.shard
+        shard = message.shard  # the receiving shard: the home or the participant, depending on the verb
         self._on_activity()
         if not self._may_act(shard):
             return
@@ -256,9 +263,9 @@ class Resolver:
             own = None  # a faulty client has used one id with two homes
         if verb == QUERY:
             if self._may_answer(shard, key, own):
-                outcome = DISCARD if own is None else APPLY
+                outcome = DISCARD if own is None else APPLY  # a missing record means aborted (SAFETY 46)
                 self._routes.send(message._replace(verb=outcome), way_back)
-        elif verb == KEEP:
+        elif verb == KEEP:  # a step of the transaction is waiting for room at that participant
             if own is not None:
                 self._renew(own)
         elif verb == FINISHED:
@@ -268,11 +275,11 @@ class Resolver:
         elif own is not None and verb == DISCARD:
             self.state.counters["intents discarded by nodes"] += 1
             self.steps.discard(RESOLVER, shard, key)
-        elif own is not None:
+        elif own is not None:  # APPLY
             if self.steps.has_time_for(own):  # otherwise the home repeats its message
                 self.state.counters["intents applied by nodes"] += 1
                 self.steps.finish(RESOLVER, shard, key)
-        elif self._may_confirm(verb, shard, key):
+        elif self._may_confirm(verb, shard, key):  # the intent has already been finished
             self._routes.send(Resolve(FINISHED, transaction, home, participant), way_back)
 
     def _may_answer(self, shard: int, key: bytes, record: OpenTransaction | None) -> bool:
@@ -310,6 +317,7 @@ class Resolver:
 
     def _is_committed(self, shard: int, key: bytes) -> bool:
         """Return whether the present entry of an internal key is committed. A tombstone stays until it is."""
+        # "Committed" means that all replicas have the entry, whatever the state of its transaction.
         version = version_of(self.state.storage.store.entry(shard, key))
         return self.primary.group_of_committed(shard, version) is not None
 

@@ -75,6 +75,7 @@ def admit_writes(
         if not (quota.has_room(size, holder) or _admit_for_worker(quota, staging, size, holder))
     }
     for quota, size in lacking.items():
+        # A quota must not evict keys for a write that the node's memory limit then refuses (SAFETY 60).
         status = memory.veto(quota, size, growth, used.kept)
         if status:
             raise Failed(status, [0, memory.limit_details], WAITS_FOR_ROOM)
@@ -126,6 +127,7 @@ def admit_put_back(memory: MemoryLimit, staging: Staging, spared: Sequence[Key])
     for quota, growth in staging.quota_growths(staging.rows).items():
         if not quota.may_put_back(growth):
             _admit_to_quota(quota, growth, used, None)
+    # A limit of 0 means that the node has none.
     if staging.may_grow and storage.used_bytes > PUT_BACK_FACTOR * storage.limit_bytes > 0:
         _admit_to_node(memory, *staging.growth(staging.rows), used, None)
 
@@ -142,7 +144,7 @@ def reserve_in_quotas(
             raise Failed(quota.refuse(), [0, quota.details])
         reservations = quota.reservations
         growth = own_growth + reservations.growth_elsewhere(key)
-        quota.expect_transaction(put_bytes, used.spared)
+        quota.expect_transaction(put_bytes, used.spared)  # keeps a large one from evicting its own keys
         if quota.has_room(growth, key) or _admit_for_worker(quota, staging, growth, key):
             is_postponed = False
         elif _evicts_later(quota, growth, used, key):
@@ -167,9 +169,10 @@ def _evicts_later(quota: Quota, growth: int, used: Used, holder: bytes) -> bool:
     if quota.evictor.policy == "none" or quota.has_room(growth, holder):
         return False
     plan = quota.plan(growth, used.kept, holder)
-    if plan in (Plan.ASK, Plan.REFUSE):
+    if plan in (Plan.ASK, Plan.REFUSE):  # evictions are either needless or of no use
         return False
     if plan is not Plan.WAIT:
+        # The evictable keys must also suffice for the transactions whose evictions are already postponed.
         others = quota.reservations.postponed_by_others(holder)
         if others:
             plan = quota.plan(growth + others, used.kept, holder)
@@ -184,6 +187,7 @@ def _evicts_later(quota: Quota, growth: int, used: Used, holder: bytes) -> bool:
 
 
 def _admit_for_worker(quota: Quota, staging: Staging, growth: int, holder: bytes | None) -> bool:
+    """Return whether a move, or the bookkeeping of a task queue's worker, may exceed a full quota (SAFETY 60)."""
     return quota.admit_for_worker(growth, staging.excess_in_quota(), holder)
 
 
@@ -209,6 +213,7 @@ def _admit_to_quota(quota: Quota, growth: int, used: Used, holder: bytes | None)
 
 
 def _admit_to_node(memory: MemoryLimit, growth: int, transient: int, used: Used, holder: bytes | None) -> None:
+    """Raise `Failed` unless the node's memory limit admits `growth`, and `transient` bytes for a short time."""
     try:
         _admit(memory, growth, used, transient=transient)
     except Failed as failure:
@@ -227,7 +232,7 @@ def admit_intent(
     growth += sum(other.growth for other in prepared)
     if growth > 0:
         check_fits_cluster(memory, put_bytes)
-    if memory.may_evict_later(growth, intent_bytes, used.kept):
+    if memory.may_evict_later(growth, intent_bytes, used.kept):  # a cache admits it now, and evicts after the commit
         return False
     may_postpone = _may_postpone(memory, key, intent)
     if growth > memory.max_bytes:
@@ -239,7 +244,7 @@ def admit_intent(
     is_postponed = may_postpone and not memory.has_room(growth)
     own_intents = sum(len(other.packed) for other in prepared)
     if is_postponed:
-        growth = 0
+        growth = 0  # only the intent itself needs room now, and `admit_commit` decides on the rest
     try:
         _admit(memory, growth, used, transient=intent_bytes, own_intents=own_intents)
     except Failed as failure:
@@ -277,6 +282,7 @@ def _may_postpone(memory: MemoryLimit, key: bytes, intent: Intent) -> bool:
 
 
 def _has_other_intents(state: NodeState, key: bytes) -> bool:
+    """Return whether this node stores a record or intent of any other transaction than that of `key`."""
     return state.storage.store.locks.size > sum(len(own.packed) for own in _intents_of(state, key))
 
 
@@ -316,6 +322,7 @@ def evict_for_committed(memory: MemoryLimit, key: bytes) -> None:
 
 
 def _postponed_growths(memory: MemoryLimit, key: bytes) -> dict[Quota, int]:
+    """Return the growth of a transaction in each quota that has postponed its admission."""
     growths: dict[Quota, int] = {}
     for quota in memory.policies.quotas.values():
         if quota.reservations:
@@ -333,6 +340,7 @@ def _intents_of(state: NodeState, key: bytes) -> Iterator[OpenTransaction]:
 
 
 def _admit(memory: MemoryLimit, growth: int, used: Used, *, transient: int = 0, own_intents: int = 0) -> None:
+    """Evict for `growth` if the policy allows it, and raise `Failed` unless the memory limit then admits it."""
     if memory.limited:
         memory.evict_for([growth], used.spared)
         status = memory.admit(growth, used.kept, transient=transient, own_intents=own_intents)

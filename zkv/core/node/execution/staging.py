@@ -174,6 +174,7 @@ class Staging:
             self._entries[key] = version, outcome.value, outcome.expires_ms
         if len(self.rows) - self.extra_rows > self._most_rows or self.work_bytes > MAX_WORK_BYTES:
             raise Failed(wire.TOO_LARGE, [self._evaluated, None])
+        # A running flush must know which new values do not depend on the stored ones.
         if outcome.changes and outcome.value is None:
             self.dependencies.independent.add(key)
         elif outcome.changes and step_op.op in operations.REPLACING:
@@ -231,12 +232,13 @@ class Staging:
         }
 
     def _operate(self, step_op: Op, entry: Entry) -> Outcome:
+        """Evaluate an operation other than a call on a collection, and record its work. The caller stages the row."""
         op, key, value, operand, ttl_ms = step_op
         self._pubsub.discard(key)
         settings = self.state.settings
         cluster_ms = self.fixed_ms or self.state.cluster_ms
         _, old_value, _ = entry
-        if old_value is SPILLED and op in operations.NEEDS_VALUE:
+        if old_value is SPILLED and op in operations.NEEDS_VALUE:  # the value is on disk, and must be loaded first
             return Outcome(wire.BUSY)
         may_store = value is not None or op in operations.STORING
         if may_store and is_too_large(settings, key, value):
@@ -266,10 +268,10 @@ class Staging:
         if verb.effect == collections.GROWS and operations.exceeds(step_op.key, self.state.settings.key_limit_bytes):
             return operations.TOO_LARGE
         collection = self._called = self._open(verb, header, step_op.key)
-        if collection.cursor == collections.INLINE:
+        if collection.cursor == collections.INLINE:  # the header holds the members
             collection.read_inline(old_value)
         collection.begin_call(arguments)
-        undone = None
+        undone = None  # what the node remembers of the pops that this call undoes (SAFETY 52)
         if step_op.operand & PUT_BACK:
             undone = self.state.storage.recent_pops.find(self._source(step_op.key))
         function = self._undoing(name, undone) if undone else FUNCTIONS[name]
@@ -280,7 +282,7 @@ class Staging:
         finally:
             self.copied_bytes += collection.copied_bytes
             self.work_bytes += collection.work_bytes
-        if step_op.operand & ALONE and collection.is_partial:
+        if step_op.operand & ALONE and collection.is_partial:  # its result would need further calls
             raise Failed(wire.TOO_LARGE, [self._evaluated, [MAX_ITEMS]])
         if collection.is_unmet and is_required(step_op):
             return operations.UNMET
@@ -288,7 +290,7 @@ class Staging:
         ttl_ms = step_op.ttl_ms if verb.effect != collections.READS else 0
         if verb.effect == collections.POPS or name == "deque.trim":
             self._note_pop(collection, entry, is_trim=name == "deque.trim")
-        if collection.is_cleared:
+        if collection.is_cleared:  # deleting the header suffices: the members become garbage (SAFETY 51)
             return Outcome(changes=True, result=result)
         exists = collection.exists
         if not (changed or ttl_ms):
@@ -299,7 +301,7 @@ class Staging:
         if status:
             return Outcome(status)
         value = self._stage_members(collection, changed, old_value, exists)
-        if not exists:
+        if not exists:  # the call has emptied the collection, so its header is deleted
             return Outcome(changes=True, result=result)
         cluster_ms = self.fixed_ms or self.state.cluster_ms
         expires_ms = expiry_of(ttl_ms, cluster_ms) if ttl_ms else kept_expiry(entry, undone)
@@ -328,7 +330,7 @@ class Staging:
         elif former is None:
             changed.append((collection.prefix, collection.name, 0))  # create the anchor
         if collection.is_inline:
-            self.extra_rows -= len(changed)
+            self.extra_rows -= len(changed)  # these rows are not written, because the header holds the members
             former_bytes = 0 if former is None else len(former.data)
             return self._stage_inline(collection, former_bytes)
         self.rows += changed
@@ -341,6 +343,7 @@ class Staging:
         return FUNCTIONS[name]
 
     def _source(self, key: Key) -> tuple[Key, int]:
+        """Return the name under which `recent_pops` keeps the pops of a key. It changes with the primary's term."""
         return key, self._primary.term_start[self._shard]
 
     def _note_pop(self, collection: Collection, entry: Entry, *, is_trim: bool) -> None:
@@ -365,6 +368,7 @@ class Staging:
         header = inline.packed(collection.kind, collection.generation, collection.length, members)
         if len(header.data) <= former_bytes or inline.is_small(header, members.values()):
             return header
+        # A step that has already converted many members leaves a moderately large collection to a later write.
         may_wait = len(members) <= POSTPONED_ITEMS and len(header.data) <= POSTPONED_ITEM_BYTES * len(members)
         if self.extra_rows >= MAX_EXTRA_ROWS and may_wait and not collection.is_new:
             return header
@@ -430,9 +434,10 @@ class Staging:
         net = added = 0
         for key, old, new, has_ended in self._changes(rows):
             growth = self._memory.growth(self._shard, key, old, new)
-            added += max(growth, 0)
+            added += max(growth, 0)  # what is freed elsewhere in the step is not available at once
             if not has_ended:
                 net += growth
+        # Some writes, such as moves, may use the last tenth of the limit, and are then admitted as not growing.
         if net > 0 and self._memory.may_use_last_tenth(net, self._excess_on_node()):
             net = 0
         if not self.may_grow:
@@ -447,6 +452,7 @@ class Staging:
 
     def excess_in_quota(self) -> float:
         """Return the part of the room beyond a full quota that the staged writes may use."""
+        # A step that pops, and also uses another collection, is taken for a move between the two.
         moves = self.pops and len({collection.name for collection in self._collections.values()}) > 1
         if moves or self.is_move:
             return WHOLE_EXCESS
@@ -484,6 +490,7 @@ class Staging:
             if not has_ended:
                 growths[quota_of[key]] += quota_growth(store, shard, key, old, new)
         for anchor, quota in by_anchor.items():
+            # Members that were written ahead have no header yet, so the quota has not counted them.
             if anchor in store.collections.garbage.get(shard, ()):
                 growths[quota] = growths.get(quota, 0) + store.collections.quota_size(shard, anchor)
         if not self.may_grow:

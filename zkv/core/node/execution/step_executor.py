@@ -63,9 +63,11 @@ class Writer(NamedTuple):
     batch: int
     watermark: int
     place: int
+    """The index of the operation in its batch."""
 
 
 RESOLVER: Final = Writer(SYSTEM, wire.DELETE_EVENT, 0, 0)
+"""The identity of the node's own writes. Its `batch` is the kind of event that watches report for a delete."""
 
 
 def may_write(ops: Iterable[Op]) -> bool:
@@ -169,6 +171,7 @@ class StepExecutor:
             self.on_wait_for_room(shard, request.keys[at], home)
 
     def _grant_grace(self, shard: int, key: bytes, grace_ms: int) -> None:
+        """Let a record or intent stay unchanged for `grace_ms` longer before it counts as abandoned."""
         own = self.state.storage.store.locks.find(shard, key)
         if own is not None:
             own.grace_ms = grace_ms
@@ -178,19 +181,19 @@ class StepExecutor:
         op = request.op
         key = request.keys[at]
         own = self.state.storage.store.locks.find(shard, key)
-        if op not in operations.TAKES_VALUE:
+        if op not in operations.TAKES_VALUE:  # COMMIT, FINISH or ABORT
             return self._decide(writer, shard, request, at, own)
         assert request.values is not None
         step: TransactionStep = request.values[at]
         if self._handled_bytes > MAX_REPLY_BYTES:
             raise Failed(wire.BUSY)
         self._handled_bytes += RANGE_KEY_BYTES * sum(map(_LENGTH, step.ranges))
-        if step.decided is not None:
+        if step.decided is not None:  # the client names an earlier transaction that it has committed
             self.has_seen_decided = True
             self._finish_decided(shard, internal_key(shard, step.decided), own)
         claim = Claim.of(step)
         self._check_record(shard, key, step, own, is_atomic=op == operations.ATOMIC)
-        if step.staged is not None:
+        if step.staged is not None:  # a part of a large step, or the request that concludes it
             claim = self._claim_of_parts(op, step, own)
             if op == operations.LOCK:
                 return self._add_part(writer, shard, key, step)
@@ -200,8 +203,9 @@ class StepExecutor:
             self.before_lock(shard, claim)
             intent = locking_intent(step, claim)
         if op == operations.LOCK:
-            has_waited = True if key in self.lock_queue.places else None
+            has_waited = True if key in self.lock_queue.places else None  # the result tells the client of contention
             return self.apply(writer, shard, [(key, intent.packed(), 0)], has_waited)
+        # Only ATOMIC and PREPARE remain. Both validate the reads, and then evaluate the operations.
         used = self._remove_due_entries(op, shard, key, step, claim)
         self._check_unwritten(shard, step)
         if not self._reads_are_current(shard, step):
@@ -211,6 +215,7 @@ class StepExecutor:
         staging.dependencies.reads += step.reads
         staging.dependencies.ranges += step.ranges
         if op == operations.PREPARE:
+            # Members that were written ahead must stay listed, or they would be collected as garbage (SAFETY 51).
             anchors = () if own is None else own.intent.anchors
             intent = intent._replace(state=PREPARED, rows=rows, anchors=anchors)
             result = wire.pack(StepResult(0, results))
@@ -249,10 +254,11 @@ class StepExecutor:
         put_bytes = step.put_bytes or 0
         room.reserve_in_quotas(self.memory, key, intent, staging, keys, put_bytes)
         is_postponed = room.admit_intent(self.memory, key, intent, len(packed), growth, keys, put_bytes)
-        marks = self.dumps.before_prepare(shard, intent.rows)
+        marks = self.dumps.before_prepare(shard, intent.rows)  # the row of the shard's mark, if due (SAFETY 49)
         self.apply(writer, shard, [*marks, (key, packed, 0)], result)
         prepared = self.state.storage.store.locks.find(shard, key)
         if prepared:
+            # These are not replicated, so a new primary does not have them.
             prepared.growth = growth
             prepared.is_postponed = is_postponed
             prepared.dependencies = staging.dependencies
@@ -295,7 +301,7 @@ class StepExecutor:
         self, shard: int, key: bytes, step: TransactionStep, own: OpenTransaction | None, *, is_atomic: bool
     ) -> None:
         """Raise `Failed` unless the step may create or replace its record or intent (SAFETY 46)."""
-        if own is not None and own.intent.state != LOCKED:
+        if own is not None and own.intent.state != LOCKED:  # a prepared or committed one cannot be replaced
             raise Failed(wire.CONFLICT)
         if is_atomic:
             return
@@ -304,6 +310,7 @@ class StepExecutor:
         if is_home and step.version != present_version:
             raise Failed(wire.CONFLICT)  # a record that was deleted must never return
         creates_record = is_home and own is None
+        # Only a large transaction asks for a grace period.
         if step.grace_ms and not creates_record and self._must_give_way(key):
             raise Failed(wire.CONFLICT)
         locks = self.state.storage.store.locks
@@ -346,6 +353,7 @@ class StepExecutor:
         for key, version, since in step.reads:
             if since is None:
                 continue
+            # A missing key has the version 0 however often it has existed, so only the second test can judge it.
             if storage.store.version(shard, key) not in (0, version) or storage.may_be_written_after(shard, key, since):
                 raise Failed(wire.CONFLICT, key)
 
@@ -355,7 +363,7 @@ class StepExecutor:
         if any(version != store.version(shard, key) for key, version, since in step.reads if since is None):
             return False
         for low, high, length, digest in step.ranges:
-            keys = store.index.select(shard, low, high, length + 1)
+            keys = store.index.select(shard, low, high, length + 1)  # one key more reveals an insert at the end
             if range_digest(keys, list(map(version_of, store.entries_in(shard, keys)))) != digest:
                 return False
         return True
@@ -373,7 +381,7 @@ class StepExecutor:
         if not parts.is_current():
             raise Failed(wire.CONFLICT)
         self._keep_parts(writer, shard, key, parts)  # the step may have to wait for room
-        self._handled_bytes += MAX_REPLY_BYTES + 1
+        self._handled_bytes += MAX_REPLY_BYTES + 1  # the request's further steps are refused as BUSY
         rows, results = parts.outcome()
         returns_pops = parts.staging.pops and parts.returns_items
         return parts.staging, rows, results, returns_pops
@@ -418,7 +426,7 @@ class StepExecutor:
         parts = self._take_parts(writer, shard, key, step.staged)
         if not (self._reads_are_current(shard, step) and parts.is_current(step_op.key for step_op in step.ops)):
             raise Failed(wire.CONFLICT)
-        self._handled_bytes += MAX_REPLY_BYTES + 1
+        self._handled_bytes += MAX_REPLY_BYTES + 1  # the request's further steps are refused as BUSY
         try:
             ahead = parts.due_rows()
             if ahead:
@@ -442,7 +450,7 @@ class StepExecutor:
         """Remove and return the parts of a step, which must have `staged` operations. Raises `Failed`."""
         base = self._base_of_parts(writer, shard, key)
         parts = self.drafts.take(owner_of_parts(key), base)
-        if not staged:
+        if not staged:  # the first part, which replaces any earlier ones
             return Parts(Staging(self.primary, self.memory, shard), base)
         if not isinstance(parts, Parts) or parts.count != staged:
             raise Failed(wire.CONFLICT)
@@ -453,6 +461,7 @@ class StepExecutor:
         self.drafts.keep(owner_of_parts(key), parts, self.state.now_ms)
 
     def _base_of_parts(self, writer: Writer, shard: int, key: bytes) -> tuple[int, ...]:
+        """Return what must be unchanged for parts to count: the client, the epoch, and the version of the intent."""
         return writer.client, self.state.map.shards[shard].epoch, self.state.storage.store.version(shard, key)
 
     # --- outcomes -----------------------------------------------------------------------------------------------------
@@ -503,7 +512,7 @@ class StepExecutor:
         """Apply and delete an intent, or delete a committed record. Return the version of the first write, if any."""
         locks = self.state.storage.store.locks
         own = locks.find(shard, key)
-        if own is None:
+        if own is None:  # it is already finished, usually at the request of the home
             return locks.finished.first_version(shard, key)
         if own.intent.home != shard:
             self.unreported[shard, key] = own.intent.home
@@ -575,6 +584,7 @@ class StepExecutor:
             self._applied_ms = self.state.now_ms
             self._applied_rows = 0
         self._applied_rows += len(keys)
+        # The commits to wait for are not collected here, because the reply waits for the whole shard.
         self.primary.write({}, part, updated=updated)
         self.drafts.discard(owner_of_parts(keys[-1]))  # parts end with any change of their record or intent
         if self.item_waits.by_key:

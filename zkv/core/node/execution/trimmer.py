@@ -49,6 +49,7 @@ class StreamTrimmer:
         """Trim some of the streams that are due. Return the time of the next tick."""
         state = self.state
         schedule = self.state.storage.store.collections.trims
+        # No stream is scheduled, cluster time is not known yet, or this node cannot write.
         if not (schedule.wheel.count and state.cluster_ms) or self.primary.is_out_of_versions:
             self._debt.cancel()
             return inf
@@ -67,8 +68,8 @@ class StreamTrimmer:
             if not self.state.storage.store.collections.is_live(shard, anchor):  # its shard was cleared
                 schedule.set(shard, anchor, 0)
             elif shard not in self.primary.active:
-                schedule.wheel.park(shard, anchor)
-            elif most <= 0:
+                schedule.wheel.park(shard, anchor)  # kept in case this node becomes the active primary
+            elif most <= 0:  # the slice is used up, so the stream stays due
                 schedule.set(shard, anchor, schedule.due_ms[anchor])
             else:
                 most -= self._trim(shard, anchor, most)
@@ -92,7 +93,7 @@ class StreamTrimmer:
                 gained = max(0, self._header(shard, name).length - waiting[anchor])
                 share = max(1, ENTRIES_AT_ONCE // len(streams))
                 left -= self._trim(shard, anchor, min(left, PACE * gained + share))
-                if 0 < registry.trims.due_ms.get(anchor, 0) <= self.state.cluster_ms:
+                if 0 < registry.trims.due_ms.get(anchor, 0) <= self.state.cluster_ms:  # it is still due
                     waiting[anchor] = self._header(shard, name).length
 
     def _is_locked(self, shard: int, name: Key) -> bool:
@@ -116,11 +117,12 @@ class StreamTrimmer:
             schedule.locked.setdefault(anchor, header.length)
         else:
             schedule.locked.pop(anchor, None)
+        # A stream whose own TTL has passed is left to the expiry of its key.
         if is_locked or not accepts_writes(self.primary, shard) or 0 < expires_ms <= state.cluster_ms:
             schedule.set(shard, anchor, state.cluster_ms + RETRY_MS)
             return 0
         stream = Collection(state, shard, header, name)
-        if streams.expire(stream, most):
+        if streams.expire(stream, most):  # it trims, and returns True if the whole stream is too old instead
             self._steps.apply(_EXPIRER, shard, [*stream.changed_rows(), (name, None, 0)])
             state.stats.expired += 1
             state.counters["streams expired"] += 1

@@ -133,6 +133,7 @@ def check_keys_and_sizes(settings: ClusterSettings, request: ClientRequest) -> f
     Only those writes are refused; the rest of the request is executed. Values are measured only if the whole request is
     larger than the value limit. A read or delete of an oversized key simply finds nothing.
     """
+    # This quick test passes only short keys that are neither internal nor in a namespace in braces.
     keys_fit = are_plain(request.keys, settings.key_limit_bytes, (PREFIX, TAGGED_BYTES))
     if not keys_fit:
         check_user_keys(request)
