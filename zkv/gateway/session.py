@@ -167,33 +167,33 @@ class Session:
         holder = self.holder
         holder.task = asyncio.current_task()
         try:
-            if self.host.intake.must_wait():
+            if self.host.intake.must_wait():  # other connections have used up this iteration of the event loop
                 holder.begin()  # the input is dropped if the client gives up meanwhile
                 await self.host.intake.wait()
                 self.peer.begin_turn()
             self._answered_s = now_s()
-            while gets := self.peer.peek_gets():
+            while gets := self.peer.peek_gets():  # a shortcut for a pipeline that begins with GETs
                 if not self._needs_no_plans(gets):
                     break
                 await self._serve_gets(gets)
             plan = self._next_plan()
             while plan is not _NOTHING:
-                holder.is_held = self._is_next_held
+                holder.is_held = self._is_next_held  # a held command waits for the end of an outage instead of failing
                 if type(plan) is KeyCommand:
                     run, following = self._gather_run(plan)
                 else:
                     run = []
                     following = _NOTHING
                 if holder.is_held:
-                    holder.writes.begin(following)
+                    holder.writes.begin(following)  # the planned writes now run, except that of `following`
                     await self._serve_held(run or [plan], run)
                 else:
                     await self._serve_once(run or [plan], run)
                 plan = self._next_plan() if following is _NOTHING else following
-        except Dropped:
+        except Dropped:  # the client has left, or an outage ends its connection (SAFETY 69)
             self.peer.close()
         except asyncio.CancelledError:
-            if holder.state is not State.CLOSED:
+            if holder.state is not State.CLOSED:  # otherwise the holder has cancelled this task to drop the command
                 raise
             self.peer.close()
         finally:
@@ -243,7 +243,7 @@ class Session:
         self.peer.consume(gets)
         self.commands += len(gets.keys)
         self.holder.is_held = False
-        self.holder.begin()
+        self.holder.begin()  # raises Dropped if the client has left
         replies = await execute_gets(self.database, gets.keys, by_key=self.host.orders_by_key)
         if replies:
             began_s = self._answered_s
@@ -252,19 +252,22 @@ class Session:
             self.peer.send(Several(replies))
         if CommandError in map(type, replies):
             self._note_errors(replies)
-        for key in gets.keys[len(replies) :]:
+        for key in gets.keys[len(replies) :]:  # the GETs that the batch has not answered
             request = [b"get", key]
             command = table.find(request)
             self._unanswered.append((command, request))
             await self._serve_once([command.plan(self, request)], [])
 
     def _next_plan(self) -> Plan:
-        """Return the plan of the next request that has arrived, or `_NOTHING`."""
+        """Return the plan of the next request that has arrived, or `_NOTHING`.
+
+        This also sets `_is_next_held`. The plan of a request that is refused, or queued after MULTI, is its reply.
+        """
         self._is_next_held = False
         request = self.peer.next_request()
         if request is None:
             return _NOTHING
-        self._unanswered.append(None)
+        self._unanswered.append(None)  # replaced below, unless the request is refused or queued
         try:
             command = table.find(request)
             self._check_allowed(command)
@@ -272,12 +275,13 @@ class Session:
             is_held = self.holder.must_hold(command, request, self.account is not None)
             if self.queued is not None and self.queued.is_held:
                 is_held = True
+            # After MULTI, only commands such as EXEC and DISCARD are executed at once.
             if self.queued is not None and "unqueued" not in command.flags:
                 self.queued.is_held = is_held
                 return self._enqueue(self.queued, command, request)
         except CommandError as error:
             if self.queued is not None:
-                self.queued.refusal = self.queued.refusal or error
+                self.queued.refusal = self.queued.refusal or error  # the EXEC will execute nothing
             return error
         self._is_next_held = is_held
         write = None
@@ -285,6 +289,7 @@ class Session:
             requests = self._written_by(command, request)
             if requests:
                 write = Write(self.peer.address, self.database_number, requests)
+        # Refuse a write that repeats one whose client gave up during an outage, as that may still take effect.
         # A worker exits on UNKNOWN, so its copy is executed (see `resends`).
         if write and not self.holder.is_worker and self.holder.writes.is_copy(write, is_worker=False):
             self.holder.writes.copies.append(write)
@@ -298,12 +303,15 @@ class Session:
         if type(plan) is Action and "blocking" in command.flags:
             self._blocking = plan
             self._is_next_held = self.host.holds.mode != "never"
+        # A call with large arguments might not fit into one request to a node.
         if type(plan) is KeyCommand and not is_small(request, self.peer.request_bytes):
             plan.is_direct = False
         return plan
 
     def _check_allowed(self, command: table.Command) -> None:
+        """Raise CommandError if the command needs a login, or is not allowed while the client is subscribed."""
         if self.account is None and "no_auth" not in command.flags:
+            # If the cluster could not check the password, the client may still complete its handshake.
             is_excused = self.has_unchecked_login and command.name in ("ping", "select")
             if not is_excused:
                 raise CommandError(NO_AUTH)
@@ -318,7 +326,7 @@ class Session:
             raise CommandError(f"ERR '{command.name}' is not allowed inside a transaction of the zkv gateway")
         queued.size += self.peer.request_bytes + limits.ARGUMENT_OVERHEAD_BYTES * len(request)
         if queued.size > limits.QUEUED_BYTES:
-            queued.requests.clear()
+            queued.requests.clear()  # frees their memory; the error makes the EXEC fail anyway
             raise CommandError(
                 "ERR the transaction is too large (for a bulk load with redis-py, use pipeline(transaction=False))"
             )
@@ -330,13 +338,13 @@ class Session:
     def _gather_run(self, first: KeyCommand) -> tuple[list[KeyCommand], Plan]:
         """Return the calls that can be executed together with `first`, and the plan after them or `_NOTHING`."""
         run = [first]
-        by_key = self.host.orders_by_key
+        by_key = self.host.orders_by_key  # whether a pipeline keeps its order only for each key
         closed: set[Name] = set()  # the keys of calls that may be run again, which no later call may overtake
         while len(run) < limits.RUN_COMMANDS:
             if by_key and not is_final(run[-1]):
                 closed.add(run[-1].key)
             plan = self._next_plan()
-            if type(plan) is not KeyCommand or self._is_next_held != self.holder.is_held:
+            if type(plan) is not KeyCommand or self._is_next_held != self.holder.is_held:  # a run is held as a whole
                 return run, plan
             if by_key and plan.key in closed:
                 return run, plan
@@ -350,7 +358,7 @@ class Session:
         self.holder.begin()
         if self.host.orders_by_key:
             return await self.database.execute_by_key(run)
-        if len(run) < limits.SHORTEST_BATCH:
+        if len(run) < limits.SHORTEST_BATCH:  # so few are faster one by one
             return []
         return await self.database.execute_in_order(run)
 
@@ -384,6 +392,7 @@ class Session:
                 self._note_errors([reply])
 
     def _note_errors(self, replies: list[Reply]) -> None:
+        """Log outages. Raises Dropped after one if the connection has ended or the gateway is stopping (SAFETY 69)."""
         self.host.outages.note(replies)
         is_ending = self.peer.ended.done() or self.host.holds.is_stopping
         if is_ending and any(map(outage_of, replies)):
@@ -392,10 +401,12 @@ class Session:
     async def _serve_held(self, plans: Sequence[Plan], run: list[KeyCommand]) -> None:
         """Do what `_serve_once` does, but wait for the end of an outage."""
         holder = self.holder
-        token = HELD_TIMEOUT_S.set(limits.HELD_CALL_S)
+        token = HELD_TIMEOUT_S.set(limits.HELD_CALL_S)  # the calls to the cluster get this long timeout
         try:
             if holder.writes.running:
-                await holder.wait_for_finishing()
+                await holder.wait_for_finishing()  # the writes of clients that may have timed out go first (SAFETY 69)
+            # A task queue's worker repeats a write after its own timeout. Such a copy is executed, but first waits here
+            # until its keys can be written, so that copies do not pile up at a node.
             copies = [write for write in holder.writes.running if holder.writes.is_copy(write, is_worker=True)]
             if copies:
                 holder.begin_delay()
@@ -408,16 +419,17 @@ class Session:
                     continue
                 reply = replies[at]
                 outage = outage_of(reply)
-                if outage and can_repeat(run, replies, at):
+                if outage and can_repeat(run, replies, at):  # neither it nor a later call on its key has had an effect
                     reply = await self._execute_held(plan)
                 elif outage and outage.outcome_unknown:
-                    reply = holder.fail(reply)
+                    reply = holder.fail(reply)  # raises Dropped for a worker, which would exit on the error
                 self._answer(reply)
         finally:
             holder.writes.running = []
             HELD_TIMEOUT_S.reset(token)
 
     async def _execute_held(self, plan: Plan) -> Reply:
+        """Execute a plan, and repeat it while an outage keeps it from having any effect. Raises Dropped."""
         queued = self.queued
         watched = self.watched
 
@@ -427,6 +439,7 @@ class Session:
 
         self.holder.begin(plan, is_exec=queued is not None and not queued.has_steps)
         reply = await self.holder.hold(execute, is_blocking=plan is self._blocking)
+        # The null array is the reply to an EXEC whose WATCH has failed.
         if reply is NULL_ARRAY and queued is not None and await self._would_lose_job(queued):
             return CommandError("TRYAGAIN the command was not executed: the cluster could not check its WATCH")
         return reply
@@ -436,6 +449,7 @@ class Session:
         if not queued.requests:
             return False
         _, first = queued.requests[0]
+        # arq takes a failed WATCH to mean that its job exists. If this is its EXEC, get an EXISTS that checks that.
         request = proof_of_duplicate(first)
         if request is None:
             return False

@@ -67,6 +67,7 @@ class OpQueue:
         if not self.calls:
             return first
         has_large_values = bool(self.values) and not are_small(self.values, max_bytes // max_ops)
+        # None means that only the number of operations limits the batch.
         sized = self.values if has_large_values else None
         batches = split_batches(range(len(self)), sized, max_ops, max_bytes)
         taken = len(next(batches))

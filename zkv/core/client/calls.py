@@ -159,6 +159,7 @@ class Call:
         if not self.failures:
             return None
         unknown = any(failure.unknown for failure in self.failures.values())
+        # Only a batch with writes has a number.
         if len(self.failures) < self.count and any(batch.number for batch in self.batches):
             unknown = True  # the operations that have not failed may include writes
         return self.failures[min(self.failures)]._replace(unknown=unknown)
@@ -208,7 +209,7 @@ class Call:
     ) -> None:
         """Put the results of successful operations into the columns. `positions` must be ascending."""
         count = self.count
-        if len(positions) == count:
+        if len(positions) == count:  # one reply covers the whole call, so its columns are used without copying
             values = (None,) * count if new_values is None else new_values
             self._columns = new_versions, values, (wire.OK,) * count, (sender,) * count
             return
@@ -361,7 +362,7 @@ class Batch:
 
     def is_latest(self, index: int, attempt: int) -> bool:
         """Return whether `attempt` is the number of this operation's latest attempt."""
-        return self.latest_attempt.get(index, 1) == attempt
+        return self.latest_attempt.get(index, 1) == attempt  # only repeated operations have an entry
 
     # --- results ------------------------------------------------------------------------------------------------------
 
@@ -401,7 +402,7 @@ class Batch:
         assert self.remaining is not None
         to_retry: list[int] = []
         for position, index in enumerate(attempt.indices):
-            if index not in self.remaining:
+            if index not in self.remaining:  # another attempt has finished it, or it has failed
                 continue
             status = statuses[position]
             latest = self.is_latest(index, attempt.number)
@@ -413,7 +414,7 @@ class Batch:
                 continue
             if status not in wire.DEFINITE:  # a definite refusal does not end the doubt about an earlier attempt
                 self.in_doubt.add(index)
-            if latest:
+            if latest:  # otherwise the reply to the later attempt decides
                 to_retry.append(index)
         return to_retry
 
@@ -448,7 +449,7 @@ class Batch:
 
     def _on_finished(self, index: int, finished: list[Call]) -> None:
         """Update the call of a finished operation, and append the call to `finished` if it is now done."""
-        if self.call is not None and self.remaining:
+        if self.call is not None and self.remaining:  # a call's own batch counts as one part of `pending`
             return
         call = self.owner(index)
         call.pending -= 1
@@ -463,6 +464,7 @@ def is_prompt_watch(batch: Batch) -> bool:
     """
     if batch.op != operations.WATCH:
         return False
+    # For a WATCH, `ack` says how long it waits. The token NOW starts a watch at the present.
     return batch.ack == wire.WATCH_NO_WAIT or wire.NOW in (batch.operands or ())
 
 

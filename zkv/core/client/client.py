@@ -129,7 +129,7 @@ class ClientCore:
 
     def submit(self, call: Call) -> Call:
         """Start a call. Its requests are sent by the next `step`."""
-        if call.ack == wire.SHARED_WAIT:
+        if call.ack == wire.SHARED_WAIT:  # it is never sent, but waits through the long polls of `waits`
             self.waits.add(call)
             return call
         self._admit(call)
@@ -162,7 +162,7 @@ class ClientCore:
             for source, frame in self.fast_batches.hand_over().items():
                 self._intake.receive(source, frame)
             return
-        for call in self.calls:
+        for call in self.calls:  # `fast_path` does not record the deadline of its call
             self._open.deadline_ms = min(self._open.deadline_ms, call.deadline_ms)
         self.fast_path.hand_over()
 
@@ -193,7 +193,7 @@ class ClientCore:
         """Fail all calls, because no reply can be expected."""
         if self.fast_path.in_flight is not None or self.fast_batches.call is not None:
             self._leave_fast_path()
-        self.gatherer.split_expiring(float("inf"))
+        self.gatherer.split_expiring(float("inf"))  # splits all gathered calls, so that each operation fails by itself
         for call in [call for call in self.calls if not call.done]:
             self._open.fail(call, lambda shard, _, unknown: Failure(kind, reason, unknown, shard))
             self.calls.pop(call, None)
@@ -203,10 +203,12 @@ class ClientCore:
         self.liveness.reset()
 
     def _hide_polls(self) -> None:
+        """Remove the internal polls of `waits` from the finished calls, because the runtime has not submitted them."""
         self.state.finished[:] = [call for call in self.state.finished if call.op != operations.POLL]
 
     def inherit(self, other: ClientCore) -> None:
         """Start with the map and the features that another core has, so that this one works without the manager."""
+        # As `undecided`, they do not prove that any other feature is missing.
         self.state.gate.learn(other.state.gate.enabled, self.state.now_ms, undecided=True)
         self.state.value_limit_bytes = other.state.value_limit_bytes
         self.state.min_in_sync = other.state.min_in_sync
@@ -227,7 +229,7 @@ class ClientCore:
         self._open.paused_ms = now_ms - state.now_ms
         state.now_ms = now_ms
         state.finished = []
-        if self.fast_batches.call is not None and self._step_fast_batches(frames):
+        if self.fast_batches.call is not None and self._step_fast_batches(frames):  # that path has done the whole step
             return []
         # A client that resumes after a pause must check its deadlines before anything else (SAFETY 24).
         if now_ms >= self._open.deadline_ms:
@@ -246,8 +248,8 @@ class ClientCore:
         has_waits = self.waits.is_active
         if has_waits:
             self.waits.step()
-        if self._open.unrouted:
-            if self.fit_early_call is not None and state.map.version:
+        if self._open.unrouted:  # new calls, and those that wait for the map or for a feature
+            if self.fit_early_call is not None and state.map.version:  # the version is 0 until the first map arrives
                 for call in self._open.unrouted:
                     self.fit_early_call(call, state.value_limit_bytes)
                 self.fit_early_call = None
@@ -259,7 +261,7 @@ class ClientCore:
             self._open.route()
         if self.releases.due:
             self.releases.send_due()
-        has_more = self.sender.send()
+        has_more = self.sender.send()  # true if the next step can send more at once
         if should_tick or state.tick_due or not self.map.version:
             state.due_ms = self._tick()
         if self.gatherer.running:
@@ -273,7 +275,7 @@ class ClientCore:
             self._hide_polls()
             deadline_ms = min(deadline_ms, self.waits.next_ms())
         self._next_wake_ms = now_ms if has_more else max(now_ms + 1.0, min(state.due_ms, deadline_ms))
-        return self._fragments.outgoing(out, now_ms)
+        return self._fragments.outgoing(out, now_ms)  # sends large frames in fragments
 
     def _send_fast_batches(self) -> bool:
         """Send the only call with `fast_batches` if the step has nothing else to do. Return whether it was sent."""
@@ -310,6 +312,7 @@ class ClientCore:
         if self._needs_manager():
             liveness.ping_manager()
             due_ms.append(liveness.next_manager_ping_ms())
+        # Our map has shards that no node serves. It may be outdated, so the manager is asked before a call fails.
         if self.calls and unanswered.unavailable:
             self.state.tick_due = True
             if now_ms >= liveness.follower.pulls.next_ms(MANAGER) and unanswered.needs_unavailable_shard(self.calls):
@@ -317,7 +320,7 @@ class ClientCore:
             due_ms.append(max(liveness.follower.pulls.next_ms(MANAGER), now_ms + PULL_MS))
         liveness.report_silent_nodes()
         if self.calls:
-            if self.pending_peers.awaited:
+            if self.pending_peers.awaited:  # some peer owes a reply
                 self._fail_if_cluster_gone()
             if any(link.pinged_ms is not None for link in self.state.links.values()):
                 due_ms.append(liveness.next_report_ms())
@@ -333,11 +336,14 @@ class ClientCore:
         return not self.map.version or bool(self._open.unrouted)
 
     def _fail_if_cluster_gone(self) -> None:
-        """Fail all calls immediately if no peer is left that could serve them."""
+        """Fail all calls immediately if no peer is left that could serve them.
+
+        Also schedule the probes that find out whether the silent peers are gone.
+        """
         reason = self.pending_peers.absent.get(MANAGER)
-        if reason is not None and not self.map.version:
+        if reason is not None and not self.map.version:  # without a map, the manager is the only known peer
             self.fail_all(DENIED if isinstance(reason, Denial) else ABSENT, reason)
-        elif self.pending_peers.denial is not None:
+        elif self.pending_peers.denial is not None:  # a node has rejected our secret twice
             self.fail_all(DENIED, self.pending_peers.denial)
         else:
             reason = self.liveness.cluster_gone_reason()
@@ -357,7 +363,7 @@ class ClientCore:
     def disconnected(self, peer: int) -> None:
         """Abandon the attempts in flight to `peer`. The runtime calls this when the connection breaks."""
         self.state.tick_due = True
-        if self.liveness.is_relevant(peer):
+        if self.liveness.is_relevant(peer):  # the manager, or a node that the map does not list as dead
             self.pending_peers.on_disconnect(peer, self.state.now_ms)
         self._fragments.forget(peer)
         if peer in self.state.links:
@@ -374,5 +380,5 @@ class ClientCore:
         """Record the runtime's probe of a peer. `reason` says why the peer is gone, or is None if it may be running."""
         self.state.tick_due = True
         self.pending_peers.on_probe_result(peer, reason)
-        if isinstance(reason, Denial) and peer != MANAGER:
+        if isinstance(reason, Denial) and peer != MANAGER:  # another process may have taken the port of a dead node
             self.liveness.pull_map()

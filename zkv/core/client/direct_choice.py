@@ -25,6 +25,7 @@ def suits_direct(attempt: BatchAttempt) -> bool:
         return op in DIRECT_OPS or starts_watch(op, attempt.batch.wire_values)
     if not DIRECT_OPS.issuperset(op):
         return False
+    # A reply that is too long must be requested again, but a read cannot be repeated after a write to its key.
     return operations.GET not in op or not _overwrites_read(attempt)
 
 

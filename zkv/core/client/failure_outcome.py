@@ -30,7 +30,7 @@ def busy_cause(statuses: bytes, values: Sequence[object] | None) -> str:
     """Return why a reply refuses operations as BUSY, or "" if it refuses none."""
     if wire.BUSY not in statuses:
         return ""
-    cause = values[statuses.index(wire.BUSY)] if values else None
+    cause = values[statuses.index(wire.BUSY)] if values else None  # the node may give its reason in place of a value
     return cause[: wire.REASON_CHARS] if isinstance(cause, str) else "it is overloaded, or a transaction locks the key"
 
 

@@ -93,7 +93,7 @@ class FastBatches:
         watermark = self.router.next_number  # no other call is open
         for boot, positions in groups.items():
             part = self._part(call, boot, positions, shards, watermark)
-            if part is None:
+            if part is None:  # nothing has been sent yet, so the general path takes the whole call
                 return False
             parts[boot] = part
             out.append((state.direct[boot], part.frame))
@@ -102,6 +102,7 @@ class FastBatches:
         self._parts = parts
         self._replies = {}
         self._sent_ms = state.now_ms
+        # A repetition on the DEALER must leave at least half of the remaining time for its reply.
         self.repeat_ms = min(state.now_ms + DIRECT_REPEAT_MS, (state.now_ms + call.deadline_ms) / 2)
         return True
 
@@ -141,12 +142,12 @@ class FastBatches:
         frame = header + self._pack(  # the fields of `messages.Request`
             (
                 request,
-                1,
+                1,  # the number of the attempt
                 batch,
                 watermark if writes else 0,
                 int(call.deadline_ms + link.offset_ms),
                 op,
-                None,
+                None,  # no indices, because it carries the whole batch
                 wire.pack_u16(own_shards),
                 keys,
                 values,
@@ -200,7 +201,7 @@ class FastBatches:
         if values is not None and (type(values) is not list or len(values) != len(versions)):
             return False
         call.store_successes(part.positions, versions, values, source)
-        self._replies[source] = frame
+        self._replies[source] = frame  # kept for `hand_over`
         return True
 
     def hand_over(self) -> dict[int, bytes]:

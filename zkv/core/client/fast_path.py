@@ -159,12 +159,12 @@ class FastPath:
         frame = header + self._pack(
             (
                 request,
-                1,
+                1,  # the number of the attempt
                 batch,
                 batch,
                 int(deadline_ms + link.offset_ms),
                 op,
-                None,
+                None,  # no indices, because it carries the whole batch
                 ONE_U16.pack(shard),
                 (single.key,),
                 None if value is None else (value,),
@@ -246,7 +246,7 @@ class FastPath:
         result = self.receive(frame)
         if result is None:
             return None
-        call, _ = self.calls.popitem()
+        call, _ = self.calls.popitem()  # it is the only unfinished call
         call.results[0] = result
         call.pending = 0
         return call

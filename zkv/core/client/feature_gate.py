@@ -60,6 +60,7 @@ class FeatureGate:
         for op in sorted(self.closed_ops.intersection(ops)):
             if operations.FEATURE_OF[op] not in self.enabled:
                 return operations.FEATURE_OF[op]
+            # The operation itself is enabled, but those that are packed in its values may not be.
             for packed, ttl_ms in zip(call.values or (), call.ttls or repeat(0), strict=False):
                 lacking = features_within(op, packed, ttl_ms) - self.enabled
                 if lacking:
@@ -80,7 +81,7 @@ class FeatureGate:
 
     def refusal(self, call: Call, feature: str) -> Failure | None:
         """Return the failure of a call that needs a missing feature, or None while the manager has to be asked."""
-        if self._learned_ms < call.started_ms:
+        if self._learned_ms < call.started_ms:  # the feature may have been enabled since the last WELCOME
             return None
         what = "a namespace in braces" if feature == features.ONE_SHARD else "this operation"
         text = (
@@ -98,4 +99,4 @@ def _may_need(op: int) -> set[str]:
         needed.update(verb.feature for verb in VERBS.values())
     if op in operations.STEPS and op in operations.TAKES_VALUE:
         needed.add(features.ONE_SHARD)
-    return needed - {""}
+    return needed - {""}  # the empty name stands for no feature

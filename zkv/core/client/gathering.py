@@ -119,6 +119,7 @@ class Gatherer:
 
     def add(self, single: SingleOp, started_ms: float, deadline_ms: float, waiter: Any, handle: Any) -> GatheredCall:
         """Append an operation to the rows of the gathered call of its kind, and return that call."""
+        # A batch has one deadline, so only similar timeouts share it.
         timeout_class = int(deadline_ms - started_ms).bit_length()
         kind = single.op, single.ack, timeout_class, single.value is None, single.operand is None
         gathered = self.gathering.get(kind)
@@ -162,6 +163,7 @@ class Gatherer:
             self._submit(gathered.split_off(position))
 
     def _route(self, gathered: GatheredCall) -> None:
+        """Queue the operations for their primaries. Those whose link is not usable become separate calls."""
         primaries = self.router.primaries
         shards = shards_of(gathered.keys, len(primaries))
         by_primary: dict[int, list[int]] = defaultdict(list)
@@ -177,7 +179,7 @@ class Gatherer:
             else:
                 link.small_ops.setdefault(kind, OpQueue()).extend(gathered, positions, shards)
                 gathered.pending += len(positions)
-        self.count -= len(gathered.parts)
+        self.count -= len(gathered.parts)  # those are now ordinary calls
         if gathered.pending:
             self.running[gathered] = None
             self._admit(gathered)
@@ -213,9 +215,9 @@ class Gatherer:
 
     def split(self, gathered: GatheredCall) -> None:
         """Give each undelivered operation of a gathered call its own call in its `parts`."""
-        if gathered in self.gathering.values():
+        if gathered in self.gathering.values():  # it has not been routed yet
             self.submit_gathered()
-        if gathered not in self.running:
+        if gathered not in self.running:  # it has finished, or has been split already
             return
         gone = {*gathered.parts, *islice(gathered.results, gathered.delivered)}
         parts = [gathered.split_off(position) for position in range(gathered.count) if position not in gone]
@@ -236,6 +238,7 @@ class Gatherer:
         self._retire(gathered)
 
     def _retire(self, gathered: GatheredCall) -> None:
+        """Forget a gathered call. It is hidden from the runtime, which gets `answered` or the `parts` instead."""
         del self.running[gathered], self.calls[gathered]
         if gathered.done:
             self.state.finished.remove(gathered)

@@ -55,11 +55,11 @@ class Intake:
         """Handle a frame, or keep it until its remaining fragments have arrived."""
         try:
             received = self.fragments.receive(source, frame, self.state.now_ms)
-            if received is None:
+            if received is None:  # the frame is only part of a fragmented transfer
                 self.state.tick_due = True
                 return
             header, frame = received
-            if header.kind != wire.REPLY:
+            if header.kind != wire.REPLY:  # any other frame is unusual, so the periodic tasks must run
                 self.state.tick_due = True
             if header.cluster != self.state.map.cluster and not self._accept_other_cluster(source, header.cluster):
                 return
@@ -88,6 +88,7 @@ class Intake:
         return False
 
     def _on_refused(self, source: Address, header: wire.Header, frame: bytes) -> None:
+        """Handle the refusal of a whole frame. The refusals of single operations are statuses in a REPLY."""
         request, code, text = read(Refused, frame)
         links = self.state.links
         link = links.get(header.sender)
@@ -97,8 +98,8 @@ class Intake:
             # Another process replied on that port. It did not execute this attempt, which was meant for its
             # predecessor.
             self.liveness.pull_map()
-            self.sender.drop_link(source, BACKOFF_MAX_MS)
-        elif code == wire.TOO_LONG and link is not None:
+            self.sender.drop_link(source, BACKOFF_MAX_MS)  # the retries wait this long, or for a new map
+        elif code == wire.TOO_LONG and link is not None:  # the reply did not fit the direct connection
             self.sender.on_too_long(header.sender, link, request)
         elif code == wire.UNSUPPORTED:
             self.fail_all(UNSUPPORTED, text)
@@ -112,22 +113,25 @@ class Intake:
                 self.unanswered.refuse(attempt.batch, attempt.still_open(), text, kind)
 
     def _on_hello_ack(self, source: Address, header: wire.Header, frame: bytes) -> None:
+        """Update the estimates of a node's clock and round trip, unless the frame confirms a release."""
         sent_ms, node_ms, _ = read(HelloAck, frame)
-        if released_watermark(sent_ms) is not None:
+        if released_watermark(sent_ms) is not None:  # a release is a HELLO with a watermark in place of the time
             self.releases.on_frame(source, frame)
             return
-        if source == MANAGER and not self.state.map.version:
+        if source == MANAGER and not self.state.map.version:  # a manager would have replied with WELCOME
             self.state.map = ShardMap.empty()
             self.fail_all(ABSENT, "the endpoint belongs to a node, not to a manager")
             return
         link = self.state.links.get(header.sender)
         if link is None:
             return
+        # The reading is ignored for one lease after the node's clock has stopped (SAFETY 11).
         if link.pauses.accepts(wire.real(sent_ms), node_ms, self.state.now_ms, self.liveness.lease_ms):
             link.record_clock(sent_ms, node_ms, self.state.now_ms)
             link.round_trip.record(min(self.state.now_ms - sent_ms, CONTACT_MAX_MS))
 
     def _on_welcome(self, source: Address, header: wire.Header, frame: bytes) -> None:
+        """Adopt the settings and the features in the manager's reply to a HELLO."""
         if source == MANAGER:
             welcome = read(Welcome, frame)
             self.liveness.on_welcome(welcome.map_endpoint)
@@ -137,7 +141,7 @@ class Intake:
             self.state.min_in_sync = int(wire.real(welcome.settings.get("min_in_sync", 0)))
             self.state.acks_after_all = welcome.settings.get("ack") == "all"
             self.state.set_drift_margin(wire.real(welcome.settings.get("drift_margin", self.state.drift_margin), 1.0))
-            self.state.gate.was_early = not header.map_version
+            self.state.gate.was_early = not header.map_version  # the version is 0 until the cluster has formed
             if header.map_version:
                 undecided = features.UNDECIDED in welcome.settings
                 self.state.gate.learn(features.enabled_in(welcome.settings), self.state.now_ms, undecided=undecided)
@@ -155,6 +159,7 @@ class Intake:
         update = self.liveness.follower.read_update(source, header, frame, self.state.map, self.state.now_ms)
         if update is not None and self.install(update.map):
             self.liveness.follower.on_installed(update)
+        # Even a map that is not newer confirms which shards are unavailable.
         if source == MANAGER and header.kind == wire.MAP:
             self.has_received_map = True
 
@@ -173,7 +178,7 @@ class Intake:
         self.router.follow_map()
         self.sender.follow_map()
         self.waits.follow_map(old)
-        if self.liveness.pending_peers.awaited:
+        if self.liveness.pending_peers.awaited:  # expect no further reply from nodes that are not up
             self.liveness.pending_peers.keep_only(
                 {MANAGER, *(boot for boot, member in new.members.items() if member.state == UP)}
             )

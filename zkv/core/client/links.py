@@ -129,7 +129,7 @@ class Link:
 
     def remove_attempt(self, request: int) -> None:
         """Forget an attempt that has received its reply."""
-        if request == self.last_request:
+        if request == self.last_request:  # its reply also confirms all earlier requests (SAFETY 24)
             self.is_answered = True
             self.unconfirmed.clear()
         elif request in self.unconfirmed:
@@ -202,6 +202,7 @@ class Link:
             self.clock_ms = now_ms
 
     def _drifted_ms(self, offset_ms: float, at_ms: float) -> float:
+        """Return an estimate of the offset, raised by the most that the clocks can have drifted since `clock_ms`."""
         return offset_ms + self._drift * (at_ms - self.clock_ms)
 
     def record_latency(self, latency_ms: float) -> None:

@@ -174,6 +174,7 @@ class Liveness:
     def on_frame(self, source: int) -> None:
         """Record that a frame arrived from `source`."""
         if self.pending_peers.awaited:
+            # A frame on the broadcast channel comes from the manager.
             self.pending_peers.on_frame(MANAGER if source == PUBLISH else source)
         link = self.state.links.get(source)
         if link is not None:
@@ -182,7 +183,7 @@ class Liveness:
     def on_foreign_cluster(self, source: int) -> None:
         """Record that a process of another cluster has replaced `source`."""
         gone = MANAGER if source == PUBLISH else source
-        self._expect_reply(gone)
+        self._expect_reply(gone)  # a probe result is recorded only for a peer that owes a reply
         self.pending_peers.on_probe_result(gone, REPLACED)
 
     def cluster_gone_reason(self) -> str | None:
@@ -198,6 +199,7 @@ class Liveness:
         replaced = reason == REPLACED
         if all(self.pending_peers.is_missing(boot, now_ms, replaced=replaced) for boot in members):
             return reason
+        # The others are pinged only if a node owes a reply too, besides the manager.
         if len(self.pending_peers.awaited) > 1 and now_ms - self._searched_ms >= HELLO_MS:
             self._searched_ms = now_ms
             for boot in members:

@@ -54,10 +54,11 @@ class OpenCalls:
         self.router.selector.reset_loads()
         gate = self.state.gate
         for call in unrouted:
-            if call.op in gate.closed_ops and call.op in operations.CACHED_READS:
+            if call.op in gate.closed_ops and call.op in operations.CACHED_READS:  # the cluster may not support caching
                 self._read_without_cache(call)
             elif call.op == operations.WATCH and gate.has(features.SHARED_WAITS) and not gate.has(features.WATCH_PINS):
                 self._ask_for_features()
+            # A WELCOME before the formation lists no features.
             must_wait = gate.was_early and self._awaits_features(call)
             failure = None
             if not must_wait and (gate.closed_ops or gate.holds_keys):
@@ -70,6 +71,7 @@ class OpenCalls:
                 self.state.tick_due = True
                 continue
             # The call stays pending until it is routed, because other threads can check `done` at any time.
+            # Shard numbers from the map of another cluster would stand for other keys here (SAFETY 2).
             if (call.cluster or call.shards) and not call.fits(self.state.map):
                 failure = Failure(OTHER_CLUSTER, "the cluster was replaced during the call: retry it", unknown=False)
             if failure is not None:
@@ -104,6 +106,7 @@ class OpenCalls:
         """
         if call in self.unrouted:
             self.unrouted.remove(call)
+            # Even a call without operations must show its failure.
             call.failures = dict.fromkeys(range(max(call.count, 1)), make_failure(None, None, False))
             call.pending = 0
             self.state.finished.append(call)
@@ -124,6 +127,7 @@ class OpenCalls:
                 self.deadline_ms = min(self.deadline_ms, call.deadline_ms)
 
     def _expiry_failure(self, call: Call, shard: int | None, batch: Batch | None, unknown: bool) -> Failure:
+        """Return the failure of an operation whose deadline has passed. `shard` is None if it was never routed."""
         if shard is None:
             feature = self.state.gate.missing(call) if self.state.map.version else None
             if feature:
@@ -132,6 +136,7 @@ class OpenCalls:
             welcomed = self.liveness.welcomed_ms is not None
             return failure_outcome.unrouted(call, welcomed=welcomed, mapped=bool(self.state.map.version))
         link = self.state.links.get(self.router.primaries[shard])
+        # After a pause of this process, the node's reply may merely be unread, so the node is not blamed.
         silent = link is not None and self.liveness.is_ping_overdue(link) and self.paused_ms < REPORT_AFTER_MS
         absence = self.liveness.pending_peers.absent.get(self.state.map.shards[shard].primary)
         return failure_outcome.expired(

@@ -31,11 +31,13 @@ class PauseDetector:
     def accepts(self, sent_ms: float, node_ms: float, now_ms: float, lease_ms: float) -> bool:
         """Record the node's clock in its reply to a request of `sent_ms`, and return whether to use that reply."""
         floor_ms = node_ms - self._rate * now_ms
+        # The clock shows less than it must have shown when the request was sent, so it has stopped. A request from
+        # before the bound was measured proves nothing. The node is trusted again after one lease (SAFETY 11).
         if node_ms + MIN_PAUSE_MS < self._floor_ms + self._rate * sent_ms and sent_ms >= self._measured_ms:
             self._floor_ms = floor_ms
             self._measured_ms = now_ms
             self._trusted_ms = node_ms + lease_ms
-        elif floor_ms > self._floor_ms:
+        elif floor_ms > self._floor_ms:  # the reply gives a tighter bound
             self._floor_ms = floor_ms
             self._measured_ms = now_ms
         self.is_resuming = node_ms < self._trusted_ms

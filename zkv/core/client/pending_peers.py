@@ -87,12 +87,13 @@ class PendingPeers:
     def keep_only(self, peers: Collection[int]) -> None:
         """Stop waiting for all peers except `peers`, because the shards of the others have moved."""
         for peer in self.awaited.keys() - peers:
-            self.on_frame(peer)
+            self.on_frame(peer)  # forgets it, as if it had replied
 
     def on_probe_result(self, peer: int, reason: str | None) -> None:
         """Record the result of a probe. `reason` says why the peer is gone, or is None if it may be running."""
         if peer not in self.awaited:
             return  # it has replied in the meantime
+        # Only a second denial counts, because the first may come from another process on a dead node's port.
         if isinstance(reason, Denial) and peer != MANAGER and self.absent.get(peer) == reason:
             self.denial = reason
         if reason is None:

@@ -100,7 +100,11 @@ class ReadCache:
         self.bytes = 0
 
     def positions(self, request: int, boot: int, keys: Sequence[Key]) -> list[int]:
-        """Return the operands of a request that is about to be sent to the node `boot`."""
+        """Return the operands of a request that is about to be sent to the node `boot`.
+
+        Each is our position in the node's log of recalled keys for the key's namespace, or 0 if we have none. After a
+        `discard`, this first ends all leases, so that only this request and later ones can fill the cache.
+        """
         if self._is_discarded:
             for lease in self._leases.values():
                 lease.until_ms = -inf
@@ -123,9 +127,9 @@ class ReadCache:
         """Store the leases in a reply, and return its results without them. Raises one of `wire.UNPARSABLE`."""
         plain = list(results)
         leases = {}
-        is_usable = not self._is_discarded and request >= self._first_request
+        is_usable = not self._is_discarded and request >= self._first_request  # see `discard`
         for at, result in enumerate(results):
-            if type(result) is not list:
+            if type(result) is not list:  # only a result with leases is a list
                 continue
             key = keys[at]
             value, key_lease_ms, node_lease = read_leased_result(result)

@@ -59,7 +59,7 @@ class ReplicaSelector:
             return usable[(self.sticky + shard) % len(usable)]
         best = usable[0]
         best_score = float("inf")
-        for boot in self.rng.sample(usable, len(usable)):
+        for boot in self.rng.sample(usable, len(usable)):  # in random order, to break ties
             score = self._scores.get(boot)
             if score is None:
                 score = self._score(boot, links)
@@ -67,7 +67,7 @@ class ReplicaSelector:
                 best = boot
                 best_score = score
         self._loads[best] += 1
-        del self._scores[best]
+        del self._scores[best]  # its load has changed
         for boot in usable:
             link = links.get(boot)
             if boot != best and link is not None:
@@ -81,9 +81,10 @@ class ReplicaSelector:
             self._loads[boot] = link.load() if link is not None else 0
         load = self._loads[boot]
         latency_ms = UNKNOWN_MS if link is None or link.latency_ms is None else link.latency_ms
-        if link is not None and link.passed_over >= PROBE_EVERY:
+        if link is not None and link.passed_over >= PROBE_EVERY:  # try it again, in case it has recovered
             link.passed_over = 0
             latency_ms = UNKNOWN_MS
+        # A node of unknown latency gets a score near zero that still grows with its load.
         score = (load + 1) * latency_ms if latency_ms else load / 1000
         self._scores[boot] = score
         return score

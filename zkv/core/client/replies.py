@@ -49,6 +49,7 @@ class ReplyHandler:
             return
         if len(versions) != len(attempt.indices):
             raise Malformed("the reply and its request differ in length")  # the attempt stays in flight and in doubt
+        # If the node's clock has stopped recently, it may have answered under an expired lease (SAFETY 11).
         if not link.pauses.accepts(attempt.sent_ms, node_ms, state.now_ms, self.liveness.lease_ms):
             self.liveness.pull_map()  # the node may have been replaced during its pause
             return  # the attempt times out, as if the reply were lost
@@ -60,12 +61,13 @@ class ReplyHandler:
         if attempt.large:
             link.last_large = attempt.sent_ms, state.now_ms
         batch = attempt.batch
-        if batch.number and values is not None:
+        if batch.number and values is not None:  # the node keeps the results of writes until they are released
             self.releases.on_results(header.sender, batch.number, len(frame))
-        if statuses is not None and wire.LATE in statuses:
+        if statuses is not None and wire.LATE in statuses:  # our estimate of the node's clock may have been too low
             link.assume_max_drift(state.now_ms)
         link.record_clock(attempt.sent_ms, node_ms, state.now_ms)
         latency_ms = state.now_ms - attempt.sent_ms
+        # A reply may have waited at the node, so it can only lower the estimate.
         if latency_ms < link.round_trip.estimate_ms:
             link.round_trip.record(latency_ms)
         if batch.any_replica:
@@ -76,9 +78,11 @@ class ReplyHandler:
             # would reorder operations on the same key.
             pass
         elif statuses is None and type(attempt.indices) is range and batch.remaining is None:
+            # All operations have succeeded, the attempt carried the whole batch, and none had finished before.
             batch.complete_all(versions, values, header.sender, state.finished)
         elif not batch.done:
             state.tick_due = True
+            # No statuses means that all are OK, which is the status 0.
             self._merge(attempt, header.sender, statuses or bytes(len(versions)), versions, values)
         if batch.done:
             self.router.close(batch)
@@ -90,7 +94,7 @@ class ReplyHandler:
     ) -> None:
         """Handle a reply that covers only part of a batch, or in which some operation did not succeed."""
         batch = attempt.batch
-        batch.under_replicated = wire.THIN in statuses
+        batch.under_replicated = wire.THIN in statuses  # fewer in-sync replicas than `min_in_sync`
         if wire.LATE not in statuses:  # the last attempt before the deadline says nothing about the cause
             batch.busy_cause = failure_outcome.busy_cause(statuses, values)
         to_retry = batch.merge(attempt, sender, statuses, versions, values, self.state.finished)
@@ -111,6 +115,7 @@ class ReplyHandler:
         if attempt.op in operations.REPLICA_READS:
             self.router.retry(batch, to_retry)  # go to the primary at once; for replica reads this is not a retry
         elif wire.BUSY in statuses:
+            # A wait for a lock is retried without a growing backoff too, because the node keeps its place only briefly.
             made_progress = wire.OK in statuses or batch.busy_cause == wire.KEY_LOCKED
             hint_ms = versions[statuses.index(wire.BUSY)]  # in place of a version, the node requests a delay
             self.sender.schedule_retry(batch, to_retry, hint_ms, made_progress=made_progress)

@@ -77,6 +77,7 @@ class Router:
 
     def route(self, call: Call) -> None:
         """Queue the operations of a call."""
+        # A call shares no batch if it mixes kinds of operations, is large, or addresses shards instead of keys.
         if isinstance(call.op, bytes) or call.count > SMALL_OPS or call.shards is not None:
             self._route_own_batches(call)
         else:
@@ -129,7 +130,7 @@ class Router:
         ordered = isinstance(op, bytes) and self._has_repeated_key(keys)
         max_bytes = SERIES_BATCH_BYTES if op in operations.ALL_SERIES else BATCH_BYTES
         has_large_values = values is not None and not are_small(values, max_bytes // BATCH_OPS)
-        sized = values if has_large_values else None
+        sized = values if has_large_values else None  # None means that only the number of operations limits a batch
         for (target, target_op), positions in by_target.items():
             last: Batch | None = None
             for chosen in split_batches(positions, sized, even_length(len(positions), BATCH_OPS), max_bytes):
@@ -153,7 +154,7 @@ class Router:
                 if last is None or not ordered:
                     self._queue(batch, target, batch.op, range(len(chosen)))
                 else:
-                    last.next = batch
+                    last.next = batch  # `close` queues it when `last` is done
                 last = batch
 
     @staticmethod
@@ -184,7 +185,7 @@ class Router:
         large = queued.values and count > 1 and not are_small(queued.values, max_bytes // BATCH_OPS)
         if count > BATCH_OPS or large:
             queued = queued.take(BATCH_OPS, max_bytes)
-        if queued is link.small_ops[kind] or not link.small_ops[kind]:
+        if queued is link.small_ops[kind] or not link.small_ops[kind]:  # nothing is left for a later batch
             del link.small_ops[kind]
         if not queued.calls:
             return None
@@ -237,7 +238,7 @@ class Router:
         successor = batch.next
         batch.next = None
         if successor is not None and not successor.done:
-            self.retry(successor, successor.open_indices())
+            self.retry(successor, successor.open_indices())  # its first attempt
 
     # --- attempts -----------------------------------------------------------------------------------------------------
 
@@ -251,6 +252,7 @@ class Router:
             self._queue(batch, primary, op, chosen)
 
     def _queue(self, batch: Batch, boot: int, op: int | bytes, indices: Sequence[int]) -> BatchAttempt:
+        """Queue a new attempt for a node. An urgent one goes ahead of all that are not urgent."""
         attempt = self._new_attempt(batch, op, indices)
         if boot not in self.state.links:
             self.state.links[boot] = Link(self.state.drift_margin)

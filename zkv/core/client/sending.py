@@ -105,7 +105,7 @@ class Sender:
     def send(self) -> bool:
         """Send to each node what its window allows. Return whether `STEP_OPS` left some of it for the next step."""
         for boot, link in self.state.links.items():
-            if link.is_held:
+            if link.is_held:  # its next attempt must not overtake the unconfirmed direct requests (SAFETY 24)
                 if link.unconfirmed:
                     continue
                 self._send_held(boot, link)
@@ -140,6 +140,7 @@ class Sender:
             return False
         if len(link.in_flight) < WINDOW or link.queue[0].is_urgent:
             return True
+        # The window looks full, but urgent attempts do not count against it.
         return self._occupied(link) < WINDOW
 
     def _send_to(self, boot: int, link: Link) -> None:
@@ -164,7 +165,7 @@ class Sender:
             if attempt is None:
                 continue
             self._send_attempt(boot, link, attempt)
-            if link.is_held:
+            if link.is_held:  # the attempt waits for direct requests, and later ones must not overtake it
                 return
         if self._may_send_queued(link):
             self._rotation[boot] = None
@@ -184,6 +185,7 @@ class Sender:
         sent_ms = [attempt.sent_ms for attempt in link.in_flight.values() if attempt.kind == kind]
         if len(sent_ms) < SHARED_WINDOW:
             return True
+        # Operations accumulate behind a batch of their kind, but for no longer than `HOLD_MS`.
         return len(sent_ms) < WINDOW and self.state.now_ms >= sent_ms[-1] + HOLD_MS
 
     def new_number(self) -> int:
@@ -207,6 +209,7 @@ class Sender:
         state.counts["requests"] += 1
         state.counts["operations"] += len(attempt.indices)
         if attempt.number == 1:
+            # First attempts earn the tokens that retries and hedged reads spend.
             self._budget.on_first_attempt()
             if attempt.batch.any_replica:
                 self.router.selector.earn_hedges(len(attempt.indices))
@@ -224,6 +227,10 @@ class Sender:
             self.state.due_ms = min(self.state.due_ms, direct.repeat_ms)
 
     def _send_attempt(self, boot: int, link: Link, attempt: BatchAttempt) -> None:
+        """Send an attempt on the direct connection if it may take that, and otherwise on the DEALER.
+
+        If it could overtake a direct request on the DEALER, it is queued again instead (SAFETY 24).
+        """
         state = self.state
         batch = attempt.batch
         if batch.done:
@@ -243,7 +250,7 @@ class Sender:
         deadline_ms = batch.deadline_ms()
         body = self._pack(boot, link, attempt, request, deadline_ms)
         size_bytes = len(body) + wire.HEADER.size
-        if size_bytes > DIRECT_BYTES:
+        if size_bytes > DIRECT_BYTES:  # only packing reveals that it needs the DEALER after all
             is_suitable = False
             direct = None
             if self._holds(link, attempt):
@@ -263,9 +270,9 @@ class Sender:
             attempt.is_direct = True
             state.due_ms = min(state.due_ms, repeat_ms)
         elif not is_suitable:
-            attempt.timeout_ms += held_ms(attempt.op)
+            attempt.timeout_ms += held_ms(attempt.op)  # a node holds a long poll on purpose
         elif boot not in state.direct:
-            state.missed_direct[boot] = frame
+            state.missed_direct[boot] = frame  # the runtime may then open a direct connection
 
     @staticmethod
     def _has_finished_operations(attempt: BatchAttempt) -> bool:
@@ -285,7 +292,7 @@ class Sender:
         values = batch.wire_values
         operands = batch.operands
         ttls = batch.ttls
-        if type(attempt.indices) is not range:
+        if type(attempt.indices) is not range:  # the attempt carries only a part of its batch
             pick = picker(attempt.indices)
             op = op if isinstance(op, int) else bytes(pick(op))
             indices = attempt.indices
@@ -296,6 +303,7 @@ class Sender:
             ttls = None if ttls is None else pick(ttls)
         if op in operations.CACHED_READS:
             operands = state.cache.positions(request, boot, keys)
+        # The node may forget the results of all batches below the lowest open one (SAFETY 24).
         watermark = next(iter(self.router.open_writes), batch.number)
         return packed(
             Request(
@@ -321,6 +329,7 @@ class Sender:
         """Queue an attempt for the DEALER again if it could overtake a direct request. Return whether it could."""
         if not link.unconfirmed:
             return False
+        # Bring the repetition of the direct requests on the DEALER forward, to bound the wait of this attempt.
         number, last = next(reversed(link.unconfirmed.items()))
         until_ms = min(last.sent_ms + DIRECT_HOLD_MS, (self.state.now_ms + attempt.batch.deadline_ms()) / 2)
         link.unconfirmed[number] = last._replace(repeat_ms=min(last.repeat_ms, until_ms))
@@ -355,10 +364,10 @@ class Sender:
         """Request a reply again that did not fit the direct connection, and avoid that connection for a while."""
         attempt = link.attempt_for(request)
         link.direct_batches_after_ms = self.state.now_ms + DIRECT_PAUSE_MS
-        if attempt is None or len(attempt.indices) == 1:
+        if attempt is None or len(attempt.indices) == 1:  # a long reply to a batch says nothing about single operations
             link.direct_after_ms = link.direct_batches_after_ms
         if request in link.unconfirmed:
-            link.confirm(request - 1)
+            link.confirm(request - 1)  # the earlier requests have arrived, so only this and later ones are repeated
             self.repeat_direct(boot, link)
         else:
             self._retry_confirmed(boot, link, request)
@@ -391,6 +400,7 @@ class Sender:
         for boot, link in list(self.state.links.items()):
             if link.unconfirmed and self.state.now_ms >= self._repeat_ms(boot, link):
                 self.repeat_direct(boot, link)
+            # The node has not answered a ping, and operations are queued for it.
             silent = link.pinged_ms is not None and link.waiting
             if silent and self.state.now_ms >= self.liveness.silent_ms(link, REPLICA_ATTEMPT_MS):
                 self.router.reroute_replica_reads(boot, link)
@@ -407,7 +417,7 @@ class Sender:
         for boot, link in self.state.links.items():
             if link.unconfirmed:
                 due_ms.append(self._repeat_ms(boot, link))
-            if link.waiting and state_of(self.state.map, boot) == DEAD:
+            if link.waiting and state_of(self.state.map, boot) == DEAD:  # only a new map can help these operations
                 due_ms.append(self.liveness.follower.pulls.next_ms(MANAGER))
                 continue
             for attempt in link.in_flight.values():
@@ -436,7 +446,7 @@ class Sender:
         applies if the operations have waited for a lock, because the node keeps their place only briefly.
         """
         if made_progress:
-            self._budget.on_progress()
+            self._budget.on_progress()  # earns the token that this retry will spend
         attempts = 1 if made_progress else batch.attempts
         due_ms = self.state.now_ms + backoff_ms(attempts, self._rng, hint_ms)
         self._retries.append(_Retry(due_ms, batch, indices, is_free=False))
@@ -483,6 +493,7 @@ class Sender:
                     self.router.hedge(attempt.batch, boot, still_open)
 
     def _time_out(self) -> None:
+        """Give up on the attempts whose timeout has passed, and schedule their retries."""
         now_ms = self.state.now_ms
         for boot, link in self.state.links.items():
             late = [request for request, attempt in link.in_flight.items() if now_ms >= link.expiry_ms(attempt)]
@@ -512,7 +523,7 @@ class Sender:
             attempt = link.mark_late(request)
             attempt.mark_in_doubt()
             self.state.record_setback(boot, attempt, cause)
-            if attempt.batch.any_replica:
+            if attempt.batch.any_replica:  # count the timeout as its latency, so that reads prefer other replicas
                 link.record_latency(attempt.timeout_ms)
             self._retry_attempt(attempt, self.state.now_ms, is_free=False)
         self.liveness.pull_map()
@@ -548,7 +559,7 @@ class Sender:
             attempt.mark_in_doubt()
             self._retry_attempt(attempt, due_ms, is_free=False)
             self.state.record_setback(boot, attempt, "is down or was replaced")
-        for attempt in link.queue:
+        for attempt in link.queue:  # these were never sent, so they are not in doubt and cost no retry budget
             self._retry_attempt(attempt, due_ms, is_free=True)
         self.router.reroute_small_ops(link)
 

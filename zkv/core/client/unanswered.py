@@ -45,6 +45,7 @@ class Unanswered:
             self.router.close(batch)
 
     def _report(self, batch: Batch, indices: Sequence[int], failures: Sequence[Failure]) -> None:
+        """Fail operations without closing their batch."""
         if batch.number and any(failure.unknown for failure in failures):
             self.state.cache.discard()  # before the caller learns of the failure (SAFETY 66)
         batch.fail(indices, failures, self.state.finished)

@@ -85,7 +85,7 @@ class Place:
         held_s = HELD_TIMEOUT_S.get()
 
         def end_s() -> float:
-            if held_s and not self.has_left():
+            if held_s and not self.has_left():  # a command that is held during an outage has a longer timeout
                 return self.arrived_s + held_s
             return self.arrived_s + min(self.delay_s() + limits.DEADLINE_S, limits.BURST_WAIT_S)
 
@@ -97,6 +97,7 @@ class Place:
         finally:
             self.awaited = None
         self.progress_s = max(self.progress_s, lane.last_progress_s())
+        # The commands that wait behind it in its earlier lanes have moved up too.
         for earlier in self.lanes[:-1]:
             earlier.progress_s = max(earlier.progress_s, self.progress_s)
         if self in lane.holders and now_s() < end_s():
@@ -124,7 +125,7 @@ class Place:
 @contextmanager
 def _running_as(place: Place, admitted_delay_s: float) -> Iterator[None]:
     """Pass the delay of a command after its admission on to its transactions and to `timeout_without_progress`."""
-    for_size = EXTRA_TIME.get()
+    for_size = EXTRA_TIME.get()  # the extra time of large transactions, to which the delay is added
 
     def extra_ms(work: int, size: int) -> float:
         delay_ms = 1000 * (place.delay_s() - admitted_delay_s)
@@ -192,11 +193,11 @@ class Admission:
         try:
             await self._enter_lanes(place, keys, scripts)
             self._running[place] = None
-            place.check_lapse(now_s())
+            place.check_lapse(now_s())  # starts the timer that frees its room if it gets stuck
             delay_s = place.delay_s()
             with _running_as(place, delay_s):
                 yield delay_s
-        except (TimedOut, Unavailable):
+        except (TimedOut, Unavailable):  # no progress, so the commands behind it get no more time
             raise
         except Exception:  # the cluster has answered, for example that a watched key has changed
             self._record_progress(place)
@@ -208,6 +209,10 @@ class Admission:
             self._leave_lanes(place)
 
     async def _enter_lanes(self, place: Place, keys: Iterable[Name], scripts: Iterable[bytes]) -> None:
+        """Wait for room in the lanes of its keys, and then in those of its scripts and of all commands.
+
+        All commands use this order, so there is no deadlock. Those for a silent primary have separate wide lanes.
+        """
         names = sorted(set(islice(keys, limits.LANE_KEYS)), key=repr)
         digests = sorted(set(islice(scripts, limits.LANE_KEYS)))
         for key in names:
@@ -216,10 +221,11 @@ class Admission:
             await self._enter_wide_lanes(place, digests, "answering")
             if not self._any_silent(names):  # the primary may have fallen silent during the wait
                 return
-            place.give_up_room(len(names))
+            place.give_up_room(len(names))  # it keeps the lanes of its keys
         await self._enter_wide_lanes(place, digests, "silent")
 
     async def _enter_wide_lanes(self, place: Place, digests: Sequence[bytes], primaries: str) -> None:
+        """Enter the lanes of its scripts, and that of all commands. `primaries` names one of two such sets of lanes."""
         for digest in digests:
             await self._enter(place, (primaries, digest), limits.RUNNING_FOR_SCRIPT)
         await self._enter(place, (primaries,), limits.RUNNING_TRANSACTIONS)
@@ -247,12 +253,12 @@ class Admission:
 
     def _record_progress(self, place: Place) -> None:
         """Let the time of the commands behind one that has finished begin again."""
-        if place not in self._running:
+        if place not in self._running:  # it was never admitted
             return
         finished_s = now_s()
         for lane in place.lanes:
             lane.progress_s = finished_s
-        for later in reversed(self._running):
+        for later in reversed(self._running):  # the running commands that were admitted after it
             if later is place:
                 break
             later.progress_s = finished_s

@@ -54,7 +54,7 @@ class Cursors:
 
     def issue(self, collection: int, last: Any, following: Any) -> int:
         """Return the cursor that continues between two adjacent elements."""
-        for cursor in (0, _cursor_of(following)):
+        for cursor in (0, _cursor_of(following)):  # 0 records the latest position in this collection
             self._remember((collection, cursor), Position(last))
         return cursor
 
@@ -74,6 +74,7 @@ class Cursors:
                     return latest
         position = known or Position(None, is_found=False)
         while True:
+            # If the element is gone, the scan starts again from the beginning.
             position = await _search_page(read, position.after, cursor) or Position(None)
             if position.is_found or now_s() > until_s:
                 break

@@ -50,6 +50,7 @@ def _is_rejection(error: ZkvError) -> bool:
     """Return whether a call has failed without effect, in such a way that it can be run again as a transaction."""
     if not isinstance(error, _REJECTIONS) or error.outcome_unknown:
         return False
+    # A failed WATCH is the final outcome of its EXEC.
     return type(error) is not WatchedKeyChanged
 
 
@@ -118,7 +119,7 @@ async def _wrong_type(plan: Plan, kv: AsyncClient | AsyncTransaction) -> Command
     try:
         if type(plan) is KeyCommand and plan.explain is not None:
             with suppress(ZkvError):
-                await plan.explain(kv)
+                await plan.explain(kv)  # may raise a more precise error
     except CommandError as error:
         return error
     return CommandError(WRONG_TYPE)
@@ -140,7 +141,7 @@ async def execute_inside(plan: Plan, tx: AsyncTransaction) -> Reply:
         if type(plan) is KeyCommands:
             return plan.combine(await _execute_all(plan.calls, tx))
         if type(plan) is not KeyCommand and type(plan) is not TransactionCommand:
-            return plan
+            return plan  # it is the reply itself
         if plan.body is not None:
             return await plan.body(tx)
         assert type(plan) is KeyCommand
@@ -225,11 +226,16 @@ class Database:
         data_plans = (plan.inside if type(plan) is Action else plan for plan in plans)
         keys = {key: None for plan in data_plans for key in keys_of(plan)}
         for key in islice(keys, limits.PROBED_KEYS):
+            # No key has this version, so nothing is deleted.
             with suppress(ZkvError):  # a failed condition reveals the key's state, so its reply waits (SAFETY 27)
                 await self.client.delete(key, if_version=_UNUSED_VERSION)
 
     async def execute(self, plan: DataPlan) -> Reply:
-        """Execute a command by itself, and return its reply, also if that is an error."""
+        """Execute a command by itself, and return its reply, also if that is an error.
+
+        A call on one key is first tried as one request. If that is rejected without effect, it runs as a transaction,
+        or as the plan's `alone`, which may take several steps.
+        """
         until_s = now_s() + limits.DEADLINE_S
         try:
             if type(plan) is not KeyCommand:
@@ -242,6 +248,7 @@ class Database:
                 if plan.is_direct:
                     result = await plan.send(self.client)
                 else:
+                    # A pipeline raises TooLarge where the client would split the call into several requests.
                     pipeline = self.client.pipeline()
                     plan.send(pipeline)
                     fits_one_request = True
@@ -250,7 +257,7 @@ class Database:
             except ZkvError as error:
                 if not _is_rejection(error):
                     raise
-                if plan.body is None and isinstance(error, WrongType):
+                if plan.body is None and isinstance(error, WrongType):  # a transaction would only repeat the same call
                     return await _wrong_type(plan, self.client)
                 too_large = error if fits_one_request and isinstance(error, TooLarge) else None
             if plan.alone is not None:
@@ -279,6 +286,7 @@ class Database:
         if len(keys) > TRANSACTION_KEYS:  # the client would find that out only after much work
             raise TooLarge(f"a transaction may use at most {TRANSACTION_KEYS:,} keys, but this one has {len(keys):,}")
         calls = [call for plan in plans for call in _calls_of(plan)]
+        # A batch is one atomic pipeline, which needs no transaction function.
         is_batch = TransactionCommand not in map(type, plans)
         if not calls and watched:  # an empty batch is not sent, so it would not check the watched keys
             is_batch = False
@@ -287,7 +295,7 @@ class Database:
             replies = await self._try_single(calls[0])
             if replies is not None:
                 return _all_combined(plans, replies)
-            is_batch = False
+            is_batch = False  # it was rejected without effect, as its batch would be
 
         async def run(tx: AsyncTransaction) -> list[Reply]:
             on_run()
@@ -295,7 +303,7 @@ class Database:
 
         scripts = (plan.script for plan in plans if type(plan) is TransactionCommand and plan.script)
         async with self._admission.admit(keys, scripts) as delay_s:
-            until_s += delay_s
+            until_s += delay_s  # the wait behind other commands does not count against its time
             try:
                 replies = await self._try_batch(calls, watched, until_s) if is_batch else None
             except TimedOut as error:  # a transaction function reads before its commit, so no node keeps those results
@@ -344,7 +352,7 @@ class Database:
         replies = await _replies(calls, results, pipeline)
         for at, (call, result) in enumerate(zip(calls, results, strict=True)):
             if isinstance(result, ZkvError) and _is_rejection(result):
-                if not is_final(call):
+                if not is_final(call):  # a transaction may succeed where the call was rejected
                     replies[at] = await self.execute(call)
                 elif isinstance(result, WrongType):
                     replies[at] = await _wrong_type(call, self.client)
@@ -369,8 +377,8 @@ class Database:
         valid = [key async for portion in in_portions(list(keys)) for key in valid_keys(portion)]
 
         async def run(tx: AsyncTransaction) -> Reply:
-            tx.evaluate_writes()
-            for_gateway.keep_deleted_puts(tx)
+            tx.evaluate_writes()  # writes to collections return their results, which the replies need
+            for_gateway.keep_deleted_puts(tx)  # a WATCH must notice a key that is created and deleted again
             # A script waits for more than `tx`. A held command may wait long for its turn and its commit, but not here.
             run_until_s = now_s() + limits.DEADLINE_S if HELD_TIMEOUT_S.get() else until_s
             async with _until(run_until_s, tx, "its transaction did not finish in time", self.check_stall):
@@ -402,7 +410,7 @@ class Database:
         timeout_s = None if until_s is None else _timeout_s(until_s)
         pipeline = for_gateway.atomic_pipeline(self.client, watched, timeout_s, waits=not is_pipeline)
         try:
-            if not watched and all(call.is_get for call in calls):
+            if not watched and all(call.is_get for call in calls):  # plain reads need no locks
                 timeout_s = BRIEF_PREPARE_S if is_pipeline else timeout_s
                 keys = [call.key for call in calls]
                 results = await self.get_all(keys, atomic=True, timeout_s=timeout_s) if keys else []
@@ -416,7 +424,7 @@ class Database:
         return await _replies(calls, results, undoable)
 
     async def _send_batch(self, pipeline: AsyncPipeline, calls: Sequence[KeyCommand]) -> list[Any]:
-        await collect(call.send(pipeline) for call in calls)
+        await collect(call.send(pipeline) for call in calls)  # only adds them to the pipeline
         results = await pipeline.execute()
         # An error of the batch is the result of every call. That of a single result, such as a value that cannot be
         # decoded, comes after the commit.

@@ -57,6 +57,7 @@ class Dollars:
         paused = self._by_place.get(place, {}).get(connection)
         if paused is not None:
             self.end(place, connection, paused)
+            # Continue where the last XREAD timed out, if this is the next command and no XADD has come in between.
             if paused.next_command == command and paused.at_most != _UNBOUNDED:
                 return Dollar(paused.at_most)  # every new entry is above that, so no XADD needs to report
         dollar = Dollar()

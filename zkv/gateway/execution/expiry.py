@@ -37,6 +37,7 @@ def expiry_of(text: bytes, unit: Unit, command: str, *, least_ms: int = 1) -> Ex
     """Return the expiry at a time, which may have passed. Raises CommandError."""
     given_ms = integer(text) * unit.ms
     invalid = f"ERR invalid expire time in '{command}' command"
+    # A duration must not overflow when the present time is added to it.
     most_ms = INT_MAX if unit.is_absolute else INT_MAX - PXAT.start_ms()
     if not least_ms <= given_ms <= most_ms:
         raise CommandError(invalid)

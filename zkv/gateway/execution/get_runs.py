@@ -36,6 +36,7 @@ async def execute_gets(database: Database, keys: Sequence[bytes], *, by_key: boo
 
 
 def _reply_for(value: Any) -> Reply:
+    """Return the reply to a GET. `value` may also be the error of its read, which `bulk` rejects."""
     try:
         return bulk(value)
     except CommandError as error:

@@ -27,7 +27,7 @@ class Intake:
 
     def must_wait(self) -> bool:
         """Return whether a connection must `wait` before it is served."""
-        if self._full_s is None:
+        if self._full_s is None:  # the first connection of this iteration starts its time budget
             self._full_s = now_s() + limits.INTAKE_S
             asyncio.get_running_loop().call_soon(self._begin_iteration)
             return self._unserved > 0
@@ -44,6 +44,7 @@ class Intake:
             self._unserved -= 1
 
     def _begin_iteration(self) -> None:
+        """Wake the next few waiting connections, and repeat that in each iteration of the loop until none is left."""
         for _ in range(min(len(self._waiting), limits.INTAKE_CONNECTIONS)):
             turn = self._waiting.popleft()
             if not turn.cancelled():

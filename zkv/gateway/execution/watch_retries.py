@@ -55,6 +55,7 @@ class _Contention:
 
 
 def _is_overdue(ticket: Ticket | None) -> TypeGuard[Ticket]:
+    """Return whether a retry has stopped waiting without getting its turn. None stands for a WATCH that is no retry."""
     return ticket is not None and not ticket.granted_ms
 
 
@@ -104,6 +105,7 @@ class WatchRetries:
         observe: Callable[[list[StoredKey]], Awaitable[list[WatchedKey]]],
     ) -> WatchedKeys:
         """Return the state of the keys of a WATCH that arrived at `arrived_s`. `observe` reads from the cluster."""
+        # To spare the cluster, a retry that got no turn reuses what other WATCHes have read since its arrival.
         reads = self._latest_reads(keys, arrived_s) if _is_overdue(ticket) else {}
         unread = [key for key in keys if key not in reads]
         if unread:
@@ -127,7 +129,7 @@ class WatchRetries:
         finally:
             self._delayed_execs -= 1
         for key, latest in self._latest_reads(watched).items():
-            if key in ticket.writes and latest.version != watched[key].version:
+            if key in ticket.writes and latest.version != watched[key].version:  # the ticket names the contended keys
                 raise WatchedKeyChanged(changed=key)
 
     @contextmanager
@@ -141,6 +143,7 @@ class WatchRetries:
             self._waiting_commands -= 1
 
     def _latest_reads(self, keys: Iterable[StoredKey], after_s: float = -inf) -> dict[StoredKey, WatchedKey]:
+        """Return the latest read of each contended key among `keys`, if it began after `after_s`."""
         known = filter(None, map(self._contended.get, keys))
         return {entry.read.key: entry.read for entry in known if entry.read and entry.read_began_s > after_s}
 

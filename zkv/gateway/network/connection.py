@@ -63,9 +63,9 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self.address = "{}:{}".format(*(transport.get_extra_info("peername") or ("?", 0)))
-        if not self._connections.admit(self):
+        if not self._connections.admit(self):  # there are too many connections
             self.session.holder.close()
-            if self._tls is None:
+            if self._tls is None:  # a TLS client could not read an error before its handshake
                 self._transport.write(f"-{TOO_MANY_CLIENTS}\r\n".encode())
             self._transport.close()
             return
@@ -88,6 +88,8 @@ class Connection(asyncio.Protocol):
             self.lookahead.read(self._parser)
         self.session.holder.on_input()
         self.session.traffic.input_bytes += len(data)
+        # The session is busy, and much input waits behind its command. Reading pauses, except behind a command that
+        # blocks or is stalled in an outage: the end of the connection would otherwise go unseen.
         if self._arrival is None and self._parser.unparsed_bytes > limits.BACKLOG_BYTES:
             if self.session.is_blocked:
                 if self._parser.unparsed_bytes > limits.REQUEST_BYTES:
@@ -95,7 +97,7 @@ class Connection(asyncio.Protocol):
             elif self._pause is None and not self._must_read_ahead():
                 self._pause = self._loop.call_later(limits.STALL_S, self._check_pause)
                 self._transport.pause_reading()
-        self._connections.measure(self)
+        self._connections.measure(self)  # counts its memory, and may abort any connection
         self._wake()
 
     def eof_received(self) -> bool:
@@ -120,18 +122,18 @@ class Connection(asyncio.Protocol):
                 self._has_input = self._is_yielding = True
                 break
             try:
-                if self.lookahead.is_active:
+                if self.lookahead.is_active:  # changes of subscriptions have been parsed ahead
                     request, size = self.lookahead.take() or (None, 0)
                 else:
                     request = self._parser.next_request(self.session.account is not None)
                     size = self._parser.request_bytes
             except BadRequest as problem:
-                self._problem = problem
+                self._problem = problem  # `_serve` reports it after the replies to the earlier requests
                 self._is_closing = True
                 break
-            if not request:
+            if not request:  # none is complete yet, but parsing may have taken memory
                 self._connections.measure(self)
-            elif request[0] in _HTTP:
+            elif request[0] in _HTTP:  # a web page may be making a browser send commands
                 self.close()
             else:
                 self.request_bytes = size
@@ -169,11 +171,11 @@ class Connection(asyncio.Protocol):
             self.abort()  # its secret is no longer valid. A client logs in again after a lost connection
             return
         start = len(self._output)
-        if not start:
+        if not start:  # the first reply since the last flush schedules the next one
             self._loop.call_soon(self._flush)
         encode(reply, self.session.protocol, self._output)
         self._output_bytes += sum(map(len, self._output[start:]))
-        if self.session.account is not None:
+        if self.session.account is not None:  # before a login, much less may stay unread
             self._most_unread = limits.UNREAD_BYTES
         if self._output_bytes > limits.BACKLOG_BYTES:
             self._flush()
@@ -251,24 +253,28 @@ class Connection(asyncio.Protocol):
         return self._parser.unparsed_bytes <= limits.REQUEST_BYTES
 
     def _check_pause(self) -> None:
+        """Resume reading if a held command has stalled meanwhile, and otherwise check again later."""
         if self._must_read_ahead():
             self.keep_reading()
         elif not self.ended.done():
             self._pause = self._loop.call_later(limits.STALL_S, self._check_pause)
 
     def _has_logged_in(self) -> bool:
+        """Return whether the client has presented a secret. The anonymous account has none."""
         return self.session.account is not None and self.session.account.secret is not None
 
     def _unread_bytes(self) -> int:
         return 0 if self._is_lost else self._output_bytes + self._transport.get_write_buffer_size()
 
     def _end(self) -> None:
+        """Note that no further input will come, and wake the task, which may still serve what has arrived."""
         self.lookahead.close()
         if not self.ended.done():
             self.ended.set_result(None)
         self._wake()
 
     def _leave(self) -> None:
+        """Stop counting the connection, once its socket is closed and its task has ended."""
         if self._is_lost and self._is_served:
             self._connections.discard(self)
 
@@ -280,6 +286,7 @@ class Connection(asyncio.Protocol):
             arrival.set_result(None)
 
     def _flush(self) -> None:
+        """Write the buffered replies, or abort the connection if its client leaves too much unread."""
         if not self._output:
             return
         if self._unread_bytes() > self._most_unread:
@@ -311,8 +318,8 @@ class Connection(asyncio.Protocol):
             self._refuse(f"{stage} failed: {error}")
             return b""
         self._write_encrypted(tls)
-        if tls.has_ended:
-            if not plain:
+        if tls.has_ended:  # the client has closed its side of the TLS stream
+            if not plain:  # a client whose last request comes with that end has not given up waiting
                 self.session.holder.on_disconnect()
             self._end()
         if not plain:
@@ -335,7 +342,8 @@ class Connection(asyncio.Protocol):
         self._write_encrypted(tls)
 
     async def _serve(self) -> None:
-        allow_extra_time(self.ended.done)
+        """Serve the input in turns until the connection ends, and then close it."""
+        allow_extra_time(self.ended.done)  # large transactions may take longer while the client is connected
         HAS_LEFT.set(self.ended.done)
         try:
             while not self._is_closing:
@@ -345,7 +353,7 @@ class Connection(asyncio.Protocol):
                     self.keep_reading()
                     self._arrival = self._loop.create_future()
                     await self._arrival
-                elif self._is_yielding:
+                elif self._is_yielding:  # its turn is over, so the other connections run first
                     await asyncio.sleep(0)
                 self._has_input = self._is_yielding = False
                 self.begin_turn()
@@ -365,7 +373,7 @@ class Connection(asyncio.Protocol):
                 self._end_tls(self._tls)
             self.close()
             if not self._is_lost and not self._transport.is_closing():
-                if self._transport.get_write_buffer_size():
+                if self._transport.get_write_buffer_size():  # a close waits until the client has read everything
                     self._loop.call_later(limits.CLOSING_S, self._abort_unread)
                 self._transport.close()
             self._is_served = True

@@ -46,7 +46,7 @@ def silent_tokens(call: Call, shares: Sequence[Share]) -> array[int]:
     shards = call.shards or ()
     for interest, positions in shares:
         marks = interest.marks or interest.subscription.marks
-        if interest.number <= marks.number and marks.tokens:
+        if interest.number <= marks.number and marks.tokens:  # marks hold only for interests that the node had by then
             if len(shares) == 1:
                 return array("Q", later_of(tokens, list(map(marks.tokens.get, shards, repeat(0)))))
             for at in positions:
@@ -63,7 +63,7 @@ def store_results(call: Call, shares: Sequence[Share]) -> None:
     statuses = [wire.OK] * call.count
     values: list[object] = [None] * call.count
     for interest, (at,) in shares:
-        if not interest.result:
+        if not interest.result:  # the node cannot tell, or has no room for the interest
             versions[at] = 1
             statuses[at] = wire.NOT_READY
         elif interest.result is not UNFIRED:
@@ -72,6 +72,7 @@ def store_results(call: Call, shares: Sequence[Share]) -> None:
 
 
 def _store_events(call: Call, shares: Sequence[Share]) -> None:
+    """Store the events and new tokens of a WATCH, and advance its operands to the tokens before those events."""
     assert call.shards is not None and call.operands is not None
     versions = silent_tokens(call, shares)
     statuses = bytearray(len(call.shards))

@@ -134,7 +134,9 @@ class Subscription:
             del self._added[name]
         removed = self._removed[:MAX_CHANGES]
         self._removed = self._removed[MAX_CHANGES:]
+        # The node must reply at once if a call's time is over, or if no interest is left.
         hold_ms = int(min(HOLD_MS, timeout_ms / 2)) if self.interests and not self.ending else 0
+        # The calls that are ending wait for a later poll while some interests have not been sent.
         ending, self.ending = ([], self.ending) if self._added else (self.ending, [])
         poll = Poll(self.boot, self._epoch, self._number, hold_ms, added, removed)
         call = Call(operations.POLL, [""], [wire.pack(poll)], now_ms, now_ms + timeout_ms, shards=[shard])

@@ -106,6 +106,7 @@ class Waits:
         return tokens if is_silent else call.operands  # otherwise the marks may have passed its events meanwhile
 
     def _finish_by(self, call: Call, due_ms: float) -> None:
+        """Have `step` pass the call to `_on_due` at `due_ms`."""
         if len(self._deadlines) > 1.125 * len(self.calls) + 64:  # the finished calls still hold their results
             self._deadlines = [entry for entry in self._deadlines if entry[2] in self.calls]
             heapify(self._deadlines)
@@ -150,6 +151,7 @@ class Waits:
             self._finish(call)
 
     def _finish_unanswered(self, call: Call) -> None:
+        """Finish a call with the status NOT_READY, so that its caller makes an ordinary request."""
         self._detach(call)
         store_doubt(call)
         self._finish(call)
@@ -167,6 +169,8 @@ class Waits:
         pauses_ms: dict[Call, float] = {}
         for interest in fired:
             self._unshare(interest)
+            # A real result ends the call at once. Otherwise it pauses, so that its caller does not ask again in a tight
+            # loop.
             pause_ms = 0.0 if interest.result else FULL_MS if interest.result is FULL else DOUBT_MS
             for call in interest.calls:
                 pauses_ms[call] = min(pause_ms, pauses_ms.get(call, inf))
@@ -181,7 +185,7 @@ class Waits:
 
     def _start(self, call: Call, room: int) -> int:
         """Create the interests of a new call unless there are more than `room`, and return their number."""
-        if not call.fits(self.state.map):
+        if not call.fits(self.state.map):  # it was made from the map of another cluster (SAFETY 2)
             store_doubt(call)
             self._finish_by(call, call.started_ms + DOUBT_MS)
             return 0
@@ -226,6 +230,7 @@ class Waits:
         )
 
     def _doubt(self, interests: Sequence[Interest]) -> None:
+        """End interests without a result, so that their callers find out with an ordinary request."""
         for interest in interests:
             interest.result = None
         self._conclude(interests)
@@ -275,9 +280,10 @@ class Waits:
                 elif (refusal := state.gate.refusal(call, features.GROUPS)) is not None:
                     self.fail([call], refusal)
                 else:
-                    self._new[call] = None
+                    self._new[call] = None  # it waits until the manager has said whether consumer groups are enabled
                     state.tick_due = True
         elif self._new and self._map_call is None:
+            # This call has no operations. It only makes the core fetch the map, or report why it cannot.
             self._map_call = Call(operations.POLL, (), None, state.now_ms, state.now_ms + POLL_TIMEOUT_MS, shards=())
             self._submit(self._map_call)
 
@@ -289,13 +295,14 @@ class Waits:
         if member is None or member.state != UP or not shards:
             self._end(subscription)
             return
+        # Requests are routed by shard, so any shard of the node will do.
         self._submit(subscription.next_poll(min(shards), self.state.now_ms, timeout_ms))
 
     def _read_replies(self, subscription: Subscription) -> None:
         """Handle the replies in the order of their polls, or end the subscription if one is missing."""
         while subscription.polls and subscription.polls[0].call.done:
             number, poll, ending = subscription.take_answered()
-            if poll.failures or (reply := poll.single_result()).status:
+            if poll.failures or (reply := poll.single_result()).status:  # any status but OK, which is 0
                 self._end(subscription, poll)
                 return
             try:
@@ -309,19 +316,21 @@ class Waits:
             self._end(subscription, failed)
 
     def _on_fired(self, subscription: Subscription, number: int, fired: Fired) -> None:
+        """Give the interests in the reply to the poll `number` their results, and conclude their calls."""
         marks = subscription.marks
         if fired.marks is not None:
             marks = Marks(number, marks.tokens | dict(fired.marks) if fired.marks else marks.tokens)
         interests = []
         for name, result in fired.results:
             interest = subscription.interests.pop(name, None)
-            if interest is None:
+            if interest is None:  # it was removed while the poll was in flight
                 continue
             interests.append(interest)
             interest.result = result
             interest.marks = marks if result else None
             if result and interest.fields[0] == KEY:
                 interest.result = Changed(result[0], result[1], self.state.now_ms)
+                # These fields are the known version (0 for a missing key), and the read that the node executes.
                 if interest.fields[2] and interest.fields[3] is not None:  # a key can be missing more than once
                     self._recent.add(interest.identity, interest.result)
         self._conclude(interests)
@@ -360,6 +369,7 @@ def _interests_of(call: Call, shard_map: ShardMap) -> Iterator[tuple[int, Sequen
     tokens = call.operands or ()
     boot = entries[shards[0]].primary
     own = shard_map.by_primary[boot]
+    # One prefix whose shards are all at one node is a single interest, which can share the call's columns.
     if call.count == 1 and (len(shards) == 1 or shards == own or set(shards) <= set(own)):
         yield boot, (PREFIX, call.keys[0], shards, tokens), None, range(len(shards))
         return
