@@ -67,7 +67,9 @@ def store_results(call: Call, shares: Sequence[Share]) -> None:
             versions[at] = 1
             statuses[at] = wire.NOT_READY
         elif interest.result is not UNFIRED:
-            versions[at], values[at] = 1, interest.result if interest.fields[0] == KEY else None
+            versions[at] = 1
+            if interest.fields[0] == KEY:
+                values[at] = interest.result
     call.store_columns(versions, values, statuses)
 
 

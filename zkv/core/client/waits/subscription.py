@@ -107,7 +107,10 @@ class Subscription:
         The subscription cannot continue then, so its waits need not last until the earlier poll times out. They do last
         if the node has refused that poll as BUSY, because their callers would otherwise ask a full node without pause.
         """
-        if len(self.polls) < 2 or not (later := self.polls[1].call).done:
+        if len(self.polls) < 2:
+            return None
+        later = self.polls[1].call
+        if not later.done:
             return None
         is_busy = any(batch.busy_cause for batch in self.polls[0].call.batches)
         return later if (later.failures or later.single_result().status) and not is_busy else None
@@ -136,8 +139,10 @@ class Subscription:
         self._removed = self._removed[MAX_CHANGES:]
         # The node must reply at once if a call's time is over, or if no interest is left.
         hold_ms = int(min(HOLD_MS, timeout_ms / 2)) if self.interests and not self.ending else 0
-        # The calls that are ending wait for a later poll while some interests have not been sent.
-        ending, self.ending = ([], self.ending) if self._added else (self.ending, [])
+        ending: list[Call] = []
+        if not self._added:  # the calls that are ending wait for a later poll while some interests have not been sent
+            ending = self.ending
+            self.ending = []
         poll = Poll(self.boot, self._epoch, self._number, hold_ms, added, removed)
         call = Call(operations.POLL, [""], [wire.pack(poll)], now_ms, now_ms + timeout_ms, shards=[shard])
         self.overdue_ms = now_ms + REPLACED_MS if self.polls else inf

@@ -169,9 +169,13 @@ class Waits:
         pauses_ms: dict[Call, float] = {}
         for interest in fired:
             self._unshare(interest)
-            # A real result ends the call at once. Otherwise it pauses, so that its caller does not ask again in a tight
-            # loop.
-            pause_ms = 0.0 if interest.result else FULL_MS if interest.result is FULL else DOUBT_MS
+            # Without a real result the call pauses, so that its caller does not ask again in a tight loop.
+            if interest.result:
+                pause_ms = 0.0
+            elif interest.result is FULL:
+                pause_ms = FULL_MS
+            else:
+                pause_ms = DOUBT_MS
             for call in interest.calls:
                 pauses_ms[call] = min(pause_ms, pauses_ms.get(call, inf))
         for call, pause_ms in pauses_ms.items():
@@ -195,7 +199,10 @@ class Waits:
             self.fail([call], Failure(REFUSED, TOO_MANY, False))
             return 0
         for _, _, identity, positions in wanted:
-            if identity is not None and (recent := self._recent.get(identity, self.state.now_ms)) is not None:
+            if identity is None:
+                continue
+            recent = self._recent.get(identity, self.state.now_ms)
+            if recent is not None:
                 store_recent(call, positions[0], recent)
                 self._finish(call)
                 return 0
@@ -302,7 +309,11 @@ class Waits:
         """Handle the replies in the order of their polls, or end the subscription if one is missing."""
         while subscription.polls and subscription.polls[0].call.done:
             number, poll, ending = subscription.take_answered()
-            if poll.failures or (reply := poll.single_result()).status:  # any status but OK, which is 0
+            if poll.failures:
+                self._end(subscription, poll)
+                return
+            reply = poll.single_result()
+            if reply.status != wire.OK:
                 self._end(subscription, poll)
                 return
             try:
@@ -342,7 +353,11 @@ class Waits:
         for poll in subscription.polls:
             self._abandon(poll.call)
         interests = list(subscription.interests.values())
-        failure, timeout_ms = (failed.failure, round(failed.deadline_ms - failed.started_ms)) if failed else (None, 0)
+        failure = None
+        timeout_ms = 0
+        if failed:
+            failure = failed.failure
+            timeout_ms = round(failed.deadline_ms - failed.started_ms)
         if failure is not None and failure.kind == REFUSED and timeout_ms > LEAST_POLL_TIMEOUT_MS:
             # Every node refuses the same timeout, so the next follows from that of the poll.
             self.poll_timeout_ms = min(self.poll_timeout_ms, max(LEAST_POLL_TIMEOUT_MS, timeout_ms / 4))
@@ -370,7 +385,7 @@ def _interests_of(call: Call, shard_map: ShardMap) -> Iterator[tuple[int, Sequen
     boot = entries[shards[0]].primary
     own = shard_map.by_primary[boot]
     # One prefix whose shards are all at one node is a single interest, which can share the call's columns.
-    if call.count == 1 and (len(shards) == 1 or shards == own or set(shards) <= set(own)):
+    if call.count == 1 and _are_all_among(shards, own):
         yield boot, (PREFIX, call.keys[0], shards, tokens), None, range(len(shards))
         return
     groups: dict[tuple[int, Any], list[int]] = defaultdict(list)
@@ -379,3 +394,8 @@ def _interests_of(call: Call, shard_map: ShardMap) -> Iterator[tuple[int, Sequen
     for (boot, prefix), positions in groups.items():
         pick = picker(positions)
         yield boot, (PREFIX, prefix, pick(shards), pick(tokens)), None, positions
+
+
+def _are_all_among(shards: Sequence[int], own: Sequence[int]) -> bool:
+    """Return whether `own`, which has the first of `shards`, has all of them. The usual cases need no sets."""
+    return len(shards) == 1 or shards == own or set(shards) <= set(own)
