@@ -117,8 +117,9 @@ class Unanswered:
     def fail_unavailable(self, calls: Iterable[Call]) -> None:
         """Fail the operations on unavailable shards.
 
-        A write that is in doubt keeps waiting for a withheld shard. The node's refusal is usually on its way, and
-        otherwise the node can tell the outcome once it serves the shard again.
+        A write that is in doubt keeps waiting for a withheld shard, which is one that the operator's placement assigns
+        to no node although its replicas keep the data. The node's refusal is usually on its way, and otherwise the node
+        can tell the outcome once it serves the shard again.
         """
         unavailable = self.unavailable
         if not unavailable:

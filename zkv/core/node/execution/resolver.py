@@ -295,7 +295,7 @@ class Resolver:
         if len(record.finished) < len(record.intent.participants):
             return
         self._finished.setdefault(shard, []).append(key)
-        if len(self._finished[shard]) > KEPT_RECORDS:
+        if len(self._finished[shard]) > KEPT_RECORDS:  # they still count among the open transactions of the shard
             self._delete_finished(shard)
         else:
             self._sweep_ms = min(self._sweep_ms, self.state.now_ms + SWEEP_MS)

@@ -151,7 +151,7 @@ class Takeovers:
     def tick(self) -> float:
         """Advance all takeovers and send what is due. Return the time of the next tick."""
         if self.state.wal.disk.holds_commits:
-            return float("inf")  # an activation is a commit (SAFETY 34)
+            return float("inf")  # the WAL lacks records, and an activation is a commit (SAFETY 34)
         self.send_requests()
         self.advance()
         self.announce()

@@ -71,6 +71,7 @@ class Scans:
         """(client, scan id, shard) -> scan, least recently used first."""
         self._step_ms = float("-inf")
         self._unsorted_scans = 0
+        """How many this node has ever started. It gives each one its own tag for its cursors, and limits nothing."""
         self.examined = 0
         """The `cost_of` the keys that this step has examined."""
 
