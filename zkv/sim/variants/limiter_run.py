@@ -1,8 +1,8 @@
 """A simulation run for the operations whose effect on the expiry depends on the existing entry.
 
 Its counters behave like those of a rate limiter: INCR_WITH_TTL creates them, INCR_IF_PRESENT never does, and they
-expire. Other expiring keys are also overwritten by the puts that keep the expiry. INCR_INTEGER has a counter
-that does not expire.
+expire. Other expiring keys are also overwritten by the puts that keep the expiry. INCR_INTEGER and INCR_DECIMAL share
+a counter that does not expire.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ from zkv.sim.processes import LONG_TTL_MS, ClientProcess, op_counter
 from zkv.sim.run import Part
 from zkv.sim.workload import COUNT, EXPIRE, EXPIRING_WRITES, READS
 
-OPS: Final = (operations.INCR_WITH_TTL, operations.INCR_IF_PRESENT, operations.INCR_INTEGER, *operations.KEEPING_TTL)
-_INCREMENTS: Final = OPS[:2]
+_INCREMENTS: Final = (operations.INCR_WITH_TTL, operations.INCR_IF_PRESENT)
+_GATEWAY_INCREMENTS: Final = (operations.INCR_INTEGER, operations.INCR_DECIMAL)
+OPS: Final = (*_INCREMENTS, *_GATEWAY_INCREMENTS, *operations.KEEPING_TTL)
 
 
 class LimiterPart(Part):
@@ -42,7 +43,7 @@ class LimiterPart(Part):
         if not self.run.workload.counter_keys:
             self.run.read(client, keys)
         elif rng.random() < 0.2:
-            self.run.submit(client, rng.choice((operations.INCR_INTEGER, operations.GET)), [f"{COUNTER}0"])
+            self.run.submit(client, rng.choice((*_GATEWAY_INCREMENTS, operations.GET)), [f"{COUNTER}0"])
         elif rng.random() < 0.25:
             ops = [rng.choice((*_INCREMENTS, operations.GET)) for _ in range(3)]
             self.run.submit(client, ops, rng.choices(self.run.workload.counter_keys, k=len(ops)))
