@@ -164,6 +164,7 @@ class Gatherer:
 
     def _route(self, gathered: GatheredCall) -> None:
         """Queue the operations for their primaries. Those whose link is not usable become separate calls."""
+        assert gathered.op not in operations.REPLICA_READS, "a gathered call goes only to primaries"
         primaries = self.router.primaries
         shards = shards_of(gathered.keys, len(primaries))
         by_primary: dict[int, list[int]] = defaultdict(list)

@@ -179,6 +179,7 @@ class ReadCache:
         if len(self._leases) >= MAX_LEASES:
             self._end_lease(next(iter(self._leases)))
         lease = self._leases[name] = Lease(position)
+        assert len(self._leases) <= MAX_LEASES, "the oldest lease must end before another starts"
         return lease
 
     def _end_lease(self, name: tuple[int, str | None]) -> None:

@@ -121,6 +121,7 @@ class ClusterClock:
         self._best_ms = max(self._best_ms, cluster_ms - then_ms)
 
     def _catch_up(self, member_ms: int, now_ms: float) -> None:
+        assert self.is_known, "one heartbeat must not determine cluster time (SAFETY 28)"
         if clock_accuracy.has_lost_time(self.at(now_ms), member_ms):
             self._offset_ms = member_ms - now_ms
 

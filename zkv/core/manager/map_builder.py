@@ -88,6 +88,7 @@ class MapBuilder:
         """Return a delta with these shard entries and all pending changes of the roster."""
         roster = self._state.roster
         old = self._state.map
+        assert version > old.version, "the map's version must increase"
         if not roster.dirty:
             return Delta(old.cluster, old.version, version, shards)
         roster.dirty = False
@@ -135,6 +136,7 @@ class MapBuilder:
     def _fail_over(self, version: int) -> dict[int, Shard]:
         """Return the entries that must change in map `version` because members have failed or returned."""
         state = self._state
+        assert state.recovery.is_done, "a map that may be stale must not be changed"
         roster = state.roster
         reports = state.reports
         liveness = state.liveness
@@ -297,6 +299,7 @@ class MapBuilder:
         raised = {}
         for number in shards_below(state.map, members, epoch):
             shard = state.map.shards[number]
+            assert epoch > shard.epoch, "a shard's epoch must increase"
             entry = next_entry(shard, version, members, state.reports.active[number], shard.replicas, shard.learners)
             raised[number] = entry._replace(epoch=epoch)
         if raised:

@@ -64,6 +64,7 @@ class Drafts:
 
     def keep(self, owner: Owner, draft: Draft, now_ms: float) -> None:
         """Store a draft that is new or was taken, and drop drafts until the limits hold."""
+        assert owner not in self._by_owner, "the owner's earlier draft must be taken first"
         self._by_owner[owner] = draft
         draft.used_ms = now_ms
         self._size += draft.size
@@ -92,3 +93,4 @@ class Drafts:
 
     def _drop(self, owner: Owner) -> None:
         self._size -= self._by_owner.pop(owner).size
+        assert self._size >= 0, "a draft has grown while it was stored"

@@ -180,6 +180,7 @@ class DumpBarrier:
 
     def _begin_round(self, dump: _Dump, this: Round | None, namespace: str | None, pause_ms: float) -> None:
         """Replace the block and the hold of the previous round. Only the CONFIRM of a HOLD keeps its pins."""
+        assert _is_new(this, dump.round), "a resent round must not prolong the pause"
         now_ms = self.state.now_ms
         self._end_hold(dump)
         confirmed = this  # the round whose pins remain valid

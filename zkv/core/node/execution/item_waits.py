@@ -154,6 +154,8 @@ class ItemWaits:
             self._stop_listening(line.record_key, topic)
             if topic.group is not None:
                 self._group_lines -= 1
+                assert self._group_lines >= 0, "a group's line was removed that was never counted"
+            assert self._lines or not self.by_key, "a key still has listeners after the last line has ended"
         return True
 
     @property
@@ -236,6 +238,7 @@ class ItemWaits:
 
     def _check(self, topic: Topic, line: _Line) -> None:
         """Wake as many waiters of a line as its items call for, and schedule its next check."""
+        assert line.waiters, "a line ends with its last waiter"
         now_ms = self.state.now_ms
         if self.state.map.shards[line.shard].primary != self.state.boot:
             self._wake(topic, line, len(line.waiters), wire.MOVED)

@@ -365,7 +365,9 @@ class LockQueue:
             del self.places[place.name]
             if not place.takes_locks:
                 self._lockless -= 1
+                assert self._lockless >= 0, "a place was removed that was never counted"
             self._bytes -= place.size
+            assert self._bytes >= 0, "a place has freed more bytes than it took"
             self._place_shares.add(place.user, -1)
             self._byte_shares.add(place.user, -place.size)
             _discard(self._by_client, place.client, place)

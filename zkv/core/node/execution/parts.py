@@ -158,6 +158,7 @@ class Parts(Draft):
 
     def forget_due_rows(self) -> None:
         """Remove the `due_rows` from the step. The caller must apply them at once, and list `anchors` with them."""
+        assert self._new_members, "no members are due to be written ahead"
         for at in self._new_members:
             self._is_kept[at] = False
         for collection in dict.fromkeys(self._new_members.values()):

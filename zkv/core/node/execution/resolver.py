@@ -202,6 +202,7 @@ class Resolver:
 
     def _ask_home(self, shard: int, key: bytes, own: OpenTransaction, relays: list[int] | None) -> None:
         """Ask for the outcome of an intent. A participant never decides by itself (SAFETY 46)."""
+        assert own.intent.home != shard, "only a participant asks for the outcome"
         _, transaction = split_internal(key)
         self._routes.send(Resolve(QUERY, transaction, own.intent.home, shard), relays)
 
@@ -292,6 +293,7 @@ class Resolver:
 
     def _delete_if_finished(self, shard: int, key: bytes, record: OpenTransaction) -> None:
         """Delete a record now or in the next sweep, if all its participants have finished."""
+        assert record.intent.state == COMMITTED, "only a committed transaction can be finished"
         if len(record.finished) < len(record.intent.participants):
             return
         self._finished.setdefault(shard, []).append(key)

@@ -216,6 +216,7 @@ class FairQueue:
         self._sizes[sender] -= size
         if not self._sizes[sender]:
             del self._sizes[sender]
+            assert self._sizes or not self._bytes, "bytes are counted although nothing is queued"
         return queued
 
 

@@ -113,6 +113,7 @@ class DeferredRequests:
 
     def _release(self, request: DeferredRequest) -> None:
         self._bytes -= len(request.arrival.frame)
+        assert self._bytes >= 0, "a request was released twice"
         self._shares.add(user_of(request.arrival.source), -len(request.arrival.frame))
         self._execute(request.arrival)
 
