@@ -131,6 +131,7 @@ class TombstoneCollector:
 
     def _drop_oldest(self, queue: deque[TombstoneBatch], until_ms: float) -> None:
         """Drop tombstones that were queued by `until_ms`, and set aside those that are still needed."""
+        assert self._budget > 0, "a slice that has used up its budget takes no further tombstones"
         by_client = queue is self.state.storage.tombstones.deleted
         columns = take_oldest(queue, self._budget, lambda batch: batch.at_ms <= until_ms and not self._lags(batch))
         self._postpone(self._drop_unneeded(columns, by_client=by_client), by_client=by_client)
@@ -170,6 +171,7 @@ class TombstoneCollector:
 
     def _recheck(self, recheck: Recheck) -> None:
         """Drop a shard's postponed tombstones, up to the first batch that is still needed."""
+        assert self._budget > 0, "a slice that has used up its budget begins no recheck"
         _, delay_ms, shard, by_client = recheck
         tombstones = self.state.storage.tombstones
         batches = tombstones.postponed[shard, by_client]

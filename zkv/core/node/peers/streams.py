@@ -190,6 +190,7 @@ class OutStream:
         while waiting and self.window.has_room(len(waiting[0])):
             frames.append(waiting.popleft())
             self.sent_seq += 1
+            assert self.sent_seq <= self.last_seq, "a waiting batch is released only once"
             self.dealer_seq = self.sent_seq
             self.window.record_sent(self.sent_seq, len(frames[-1]), now_ms)
         return frames
@@ -245,6 +246,7 @@ class OutStream:
             return []
         self.interval_ms = min(2 * self.interval_ms, RESEND_MAX_MS)
         self.timer_ms = now_ms
+        assert len(self.waiting) < len(self.unacked), "a batch waits only behind one that is in flight"
         _, frame = self.unacked[-1 - len(self.waiting)]  # the waiting frames have not been sent
         return [frame]
 
@@ -275,6 +277,7 @@ class OutStream:
 
     def _resend(self, now_ms: float) -> list[bytes]:
         """Return the oldest unacknowledged batches and restart the timer."""
+        assert len(self.waiting) < len(self.unacked), "a retransmission needs a batch that is in flight"
         self.timer_ms = self.resent_ms = now_ms
         again = list(islice(self.unacked, min(RESEND_BATCHES, len(self.unacked) - len(self.waiting))))
         self.resent_seq = again[-1][0]

@@ -104,6 +104,7 @@ class BatchBuilder:
 
     def _seal(self, backfill: Backfill) -> bytes:
         """Return the batch that ends a round, in which a chunk without entries marks each copy as complete."""
+        assert backfill.all_sent, "a round is sealed only after its last chunk"
         backfill.sealed = True
         return self._empty_chunks(sorted(backfill.group.shards))
 
@@ -113,6 +114,7 @@ class BatchBuilder:
 
     def _begin_round(self, backfill: Backfill) -> bool:
         """Start a round with the shards that have not been sent. Return False if there are none."""
+        assert not backfill.shards, "a round begins only when the previous one has no shard left"
         fresh = sorted(backfill.group.shards - backfill.sent)
         if not fresh:
             return False
@@ -260,6 +262,7 @@ class BatchBuilder:
 
     def _next_entries_batch(self, backfill: Backfill) -> bytes | None:
         """Return the next chunk of the current shard, empty bytes if it is not ready yet, or None at the end."""
+        assert backfill.difference is None, "the unwanted entries are named before the first chunk"
         table = self._present_entries(backfill)
         chosen = backfill.pending_keys or self._choose_keys(backfill, table)
         found = {}
@@ -289,6 +292,7 @@ class BatchBuilder:
 
     def _choose_keys(self, backfill: Backfill, table: TableView) -> list[Any]:
         """Return as many of the shard's remaining keys as fit into a chunk. The list is empty only at the end."""
+        assert not backfill.pending_keys, "the keys that wait for the disk are sent before any others"
         keys = backfill.next_keys or list(islice(backfill.keys, self._chunk_entries))
         entries = list(map(table.get, keys, repeat(ABSENT)))
         number, _ = count_within(self.state.storage, keys, entries, self._chunk_bytes)

@@ -76,6 +76,7 @@ class ReplicaGroup:
 
     def join(self, learner: int) -> None:
         """Add `learner` to the required members."""
+        assert learner in self.learners, "only a learner of this group can join it"
         self.members = tuple(peer for peer in self.receivers if peer in self.members or peer == learner)
         places = tuple(index for index, peer in enumerate(self.receivers) if peer in self.members)
         self.required = None if len(places) == len(self.receivers) else places

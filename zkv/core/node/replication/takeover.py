@@ -240,6 +240,8 @@ class Takeovers:
 
     def reconcile(self, takeover: Takeover) -> None:
         """Adopt the longest tail and determine the entries that each replica lacks (SAFETY 16)."""
+        assert takeover.resent is None, "a takeover reconciles only once"
+        assert not takeover.lacking, "the longest tail is known only when all replicas have reported theirs"
         state = self.state
         shard = takeover.shard
         own = state.storage.store.positions[shard]
@@ -294,6 +296,7 @@ class Takeovers:
         Clients serve cached keys under such leases. The first call fixes the end of this wait (SAFETY 65).
         """
         if takeover.caches_until_ms is None:
+            assert self._is_wait_over(takeover), "the wait for caches begins when no former primary can serve"
             takeover.caches_until_ms = self.state.peers.cache_notices.leases_end_ms()
             if takeover.caches_until_ms > self.state.now_ms:
                 self.state.counters["takeovers that waited for caches"] += 1
@@ -305,6 +308,7 @@ class Takeovers:
         primary = self.primary
         for shard in shards:
             takeover = self.running.pop(shard)
+            assert takeover.resent is not None, "a shard is activated only after its tails are reconciled"
             position = state.storage.store.positions[shard]
             state.storage.store.committed[shard] = position
             primary.activate(shard, primary.term_start[shard])

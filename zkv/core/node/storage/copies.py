@@ -79,6 +79,7 @@ class TableCopy:
 
     def extend(self, keys: Sequence[Key], entries: Sequence[StoredEntry]) -> int:
         """Add a portion of the table, and return the cost of that."""
+        assert not self.is_complete, "a complete copy does not grow"
         if self.undo_log is None:  # a copy of the keys only
             self._keys.append(keys)
             return 1
@@ -90,6 +91,7 @@ class TableCopy:
 
     def complete(self) -> Chore:
         """Add the keys that were removed from the table after the request, which remain in the undo log."""
+        assert not self.is_complete, "a copy is completed only once"
         while self.undo_log:
             yield self._add_rows(pop_portion(self.undo_log, self.undo_log.popitem))
         self.is_complete = True
@@ -245,6 +247,7 @@ class Copier:
     def _release(self, shard: int, table: LayeredTable) -> Chore:
         """Apply the writes that arrived while the table was frozen. Its last user removes the `LayeredTable`."""
         yield from table.thaw()
+        assert table.users > 0, "a table is released once for each `_acquire`"
         table.users -= 1
         self.layered -= 1
         if not table.users and self._tables[shard] is table:

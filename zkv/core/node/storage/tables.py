@@ -131,6 +131,7 @@ class LayeredTable(MutableMapping[Key, StoredEntry]):
 
     def thaw(self) -> Chore:
         """Let writes reach the base again, and apply those that were kept out of it."""
+        assert self._is_frozen, "only the chore that has frozen a table thaws it"
         self._is_frozen = False
         self._hand = iter(())
         while rows := pop_portion(self._changes, self._changes.popitem):

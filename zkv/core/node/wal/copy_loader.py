@@ -42,6 +42,7 @@ def load_from_wal(
     state: NodeState, copies: Sequence[StaleCopy], appends: Iterable[WalAppend], read: ReadValue
 ) -> Iterator[None]:
     """Load copies from the `appends` of the segments that they share. Raises one of `wire.UNPARSABLE`."""
+    assert copies, "segments are read only for an adopted copy"
     wanted = {copy.report.shard: copy for copy in copies}
     ended: set[int] = set()  # the copies that end at the current header, and still need its sessions
     for copy in copies:

@@ -293,6 +293,7 @@ class WalPort:
 
     def put_back(self) -> None:
         """Keep the last records, for which the disk had no room. The next `take_records` begins with them."""
+        assert self._last_append[0], "only records that were taken and not appended can be put back"
         self.state.wal.put_back(self._last_append[0])
 
     @property
