@@ -24,6 +24,8 @@ pytestmark = pytest.mark.process
 CONTAINER, NEIGHBOUR, HOST = "container", "neighbour", "host"
 PUBLISHED = "tcp://localhost:5550"
 NODE_PORTS = range(5560, 5564)
+CONNECT_S = 2
+"""If the container loses its address while a connection is forwarded, the attempt would block the port for minutes."""
 
 
 @pytest.fixture
@@ -82,11 +84,13 @@ def forward(listener, container):
     with ExitStack() as stack, suppress(OSError):
         while True:
             outside = stack.enter_context(listener.accept()[0])
+            target = container.address, listener.getsockname()[1]
             try:
-                inside = stack.enter_context(socket.create_connection((container.address, listener.getsockname()[1])))
+                inside = stack.enter_context(socket.create_connection(target, CONNECT_S))
             except OSError:
                 outside.close()
                 continue
+            inside.settimeout(None)
             for ends in ((outside, inside), (inside, outside)):
                 thread = threading.Thread(target=copy_bytes, args=ends)
                 thread.start()
