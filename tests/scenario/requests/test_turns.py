@@ -70,7 +70,7 @@ def test_saturated_network_drops_no_replica(monkeypatch: pytest.MonkeyPatch) -> 
     """Clients write more than the 10 Mbit/s links of the nodes can replicate. Leases must not queue behind batches."""
     monkeypatch.setattr(ThrottledNetwork, "bytes_per_ms", 1250.0)
     managed = ManagedCluster(nodes=5, replicas=3, shards=16, scatter_width=4)
-    monkeypatch.setattr(managed, "record", lambda *_: None)
+    monkeypatch.setattr(managed.recorder, "record_call", lambda *_: None)
     managed.form()
     before = managed.manager.core.map
     managed.network = ThrottledNetwork(managed.clock, managed.rng, managed._deliver)
