@@ -20,17 +20,18 @@ SCALARS += [*IDS, END * 8, bytes(8)]
 
 
 def argument(rng, check):
-    """Return a random argument that passes `check`, if one is found soon."""
-    for _ in range(3000):
+    """Return a random argument that passes `check`. For some checks, only one candidate in a thousand does."""
+    for _ in range(100_000):
         row = rng.choices(SCALARS, k=rng.choice((2, 3)))
         job = [rng.choice((b"a", b"b", END)), *row[:1], rng.choice((-100, 100)), rng.choice((0, 9)), 0, row[1] is True]
         ids, numbers = rng.choices(IDS, k=2), rng.choices((0, 1, 2**31, 2**63 - 1), k=3)
         run = [*ids, b"a", numbers[0], row[0] is True, row[1] is False, rng.choice((None, 0, 9)), numbers[1], b"x"]
         options = [*rng.choices((None, -(2**63), *numbers), k=3), ids[0], True, row[1] is True]
         candidates = row[0], row, [row], [row, row], [job], [[*job, b"x"]], ids, [run], options, numbers
-        if check(candidate := rng.choice(candidates)):
-            break
-    return candidate
+        candidate = rng.choice(candidates)
+        if check(candidate):
+            return candidate
+    raise AssertionError(f"no candidate passes {check}: add one")
 
 
 @pytest.mark.parametrize("kind", PREFIX_OF)
