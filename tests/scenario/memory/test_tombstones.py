@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.scenario.harness import Bench, S, T, enable_wal
+from zkv.core.node.memory import tombstone_gc
 from zkv.core.node.memory.tombstone_gc import CHECKED_PER_STEP, MAX_RECHECK_MS, REMOVED_AT_BACKUP_MS, REMOVED_MS
 from zkv.core.node.node import Node
 from zkv.core.node.storage.tombstones import BATCH_TOMBSTONES, PRESSURE_MS
@@ -92,6 +93,24 @@ def test_tombstone_that_outlasts_a_backfill_is_dropped_when_it_ends() -> None:
     assert counts(bench, "PBL") == [1, 1, 1]
     bench.change(s="PBL")
     bench.advance(MAX_RECHECK_MS + 50)
+    assert counts(bench, "PBL") == [0, 0, 0]
+
+
+@pytest.mark.parametrize("slice_size", [1, 2])
+def test_smallest_slices_drop_postponed_tombstones_behind_one_that_is_needed(monkeypatch, slice_size: int) -> None:
+    monkeypatch.setattr(tombstone_gc, "CHECKED_PER_STEP", slice_size)
+    bench = Bench(s="PB", t="PB", others="L", tombstone_ms=1000)
+    bench.put("P", [S, T], [1, 1])
+    bench.delete("P", S)
+    bench.delete("P", T)
+    bench.change(s="PB+L", t="PB+L")
+    bench.advance(1500)
+    assert counts(bench, "PBL") == [2, 2, 2]
+    bench.change(t="PBL")
+    bench.advance(MAX_RECHECK_MS + 100)
+    assert counts(bench, "PBL") == [1, 1, 1]
+    bench.change(s="PBL")
+    bench.advance(MAX_RECHECK_MS + 100)
     assert counts(bench, "PBL") == [0, 0, 0]
 
 

@@ -170,12 +170,15 @@ class TombstoneCollector:
             self.state.storage.tombstones.postpone(self.state.now_ms, shard, rows, by_client=by_client)
 
     def _recheck(self, recheck: Recheck) -> None:
-        """Drop a shard's postponed tombstones, up to the first batch that is still needed."""
+        """Drop a shard's postponed tombstones, up to the first batch that is still needed.
+
+        Invariant: a recheck takes at least one batch, or else moves to a later time. A slice of any size therefore
+        makes progress, and a shard whose tombstones are needed does not hold up the others.
+        """
         assert self._budget > 0, "a slice that has used up its budget begins no recheck"
         _, delay_ms, shard, by_client = recheck
         tombstones = self.state.storage.tombstones
         batches = tombstones.postponed[shard, by_client]
-        self._budget -= 1
         delay_ms = min(2 * delay_ms, MAX_RECHECK_MS)
         rows: list[tuple[int, int, Any]] = []
         while batches and len(rows) < self._budget and self._may_drop(shard, batches[0][0], by_client=by_client):
@@ -184,9 +187,10 @@ class TombstoneCollector:
             needed = self._drop_unneeded(list(zip(*rows, strict=True)), by_client=by_client)
             self._postpone(needed, by_client=by_client)
             delay_ms = PRESSURE_MS
+        self._budget -= 1  # for the recheck itself, which may have found nothing to drop
         if not batches:
             del tombstones.postponed[shard, by_client]
-        elif self._budget <= 0:
+        elif rows and self._budget <= 0:  # the next slice continues here
             heappush(tombstones.rechecks, recheck)
         else:
             heappush(tombstones.rechecks, Recheck(self.state.now_ms + delay_ms, delay_ms, shard, by_client))
