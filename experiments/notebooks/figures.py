@@ -31,6 +31,7 @@ from experiments.report_values import counted, number  # noqa: E402
 from experiments.shared.ordering import wins  # noqa: E402
 from experiments.shared.percentiles import RunTooShort, publishable  # noqa: E402
 from experiments.shared.record import Damaged, recorded  # noqa: E402
+from zkv.core.client.sending import ATTEMPT_MS  # noqa: E402
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -45,9 +46,9 @@ SELECTION_POLICIES: Final = {
 }
 RETRY_POLICIES: Final = {"at_once": "immediate", "pauses": "backoff", "budget": "backoff and budget"}
 RETRY_VARIANTS: Final = {
-    "in_order": "arrival order",
-    "new_first": "retries last",
-    "late_counts": "arrival order, late replies accepted",
+    "in_order": "arrival order, late replies discarded",
+    "new_first": "retries last, late replies discarded",
+    "late_counts": "arrival order, late replies accepted (zkv)",
     "both": "retries last, late replies accepted",
 }
 EXPIRY_METHODS: Final = {"wheel": "timing wheel", "scan": "full scan"}
@@ -64,6 +65,7 @@ ORANGE: Final = "#E69F00"
 GREEN: Final = "#009E73"
 RED: Final = "#D55E00"
 GREY: Final = "#999999"
+RETRY_COLOURS: Final = (RED, ORANGE, BLUE)
 STYLE: Final[Any] = {
     "figure.dpi": 150,
     "font.size": 9,
@@ -507,29 +509,32 @@ def balancing(drawn: Figure, line: Line) -> None:
     legend_above(drawn, above, f"Reads from three replicas by selection policy, median of {line['runs']} runs")
 
 
-@figure("retries", size=(10, 5))
+def retry_bars(axes: Axes, values: list[float], form: str, label: str) -> None:
+    """Draw one horizontal bar for each retry policy."""
+    shown = axes.barh(list(RETRY_POLICIES.values()), values, color=RETRY_COLOURS)
+    axes.bar_label(shown, fmt=form, fontsize=8, padding=2)
+    axes.margins(x=0.2)
+    axes.yaxis.set_inverted(True)
+    axes.grid(visible=False, axis="y")
+    axes.set_xlabel(label)
+
+
+@figure("retries", size=(10, 6))
 def retries(drawn: Figure, line: Line) -> None:
-    colours = dict(zip(RETRY_POLICIES, (RED, ORANGE, BLUE), strict=True))
-    ways = {policy: (label, colours[policy]) for policy, label in RETRY_POLICIES.items()}
-    rules = {variant: label.replace(", ", ",\n") for variant, label in RETRY_VARIANTS.items()}
-    above, below = drawn.subplots(2, len(rules), sharex="row", sharey="row", height_ratios=(3, 2))
-    for (rule, title), part, tries in zip(rules.items(), above, below, strict=True):
-        for name, (label, colour) in ways.items():
-            part.plot([100 * share for share in line["found"][name][rule]["fast_parts"]], color=colour, label=label)
-        part.axvspan(line["still_from_s"], line["still_from_s"] + line["still_s"], color=GREY, alpha=0.3, linewidth=0)
-        part.set_title(title, fontsize=9)
-        part.set_xlabel("simulated time, s")
-        found = [line["found"][name][rule]["tries_per_request"] for name in ways]
-        drawn_bars = tries.barh(range(len(ways)), found, color=[colour for _, colour in ways.values()])
-        tries.bar_label(drawn_bars, [f"{attempts:.1f}" for attempts in found], fontsize=8, padding=2)
-        tries.margins(x=0.2)
-        tries.set_yticks(range(len(ways)), [label for label, _ in ways.values()])
-        tries.grid(visible=False, axis="y")
-        tries.set_xlabel("attempts per request")
-    below[0].invert_yaxis()
-    above[0].set_ylabel("answered on first attempt, %")
+    panels = drawn.subplots(3, len(RETRY_VARIANTS), sharex="row", sharey="row", height_ratios=(5, 2, 2))
+    for (variant, title), (fast, answered, attempts) in zip(RETRY_VARIANTS.items(), panels.T, strict=True):
+        runs = [line["found"][policy][variant] for policy in RETRY_POLICIES]
+        widths = (3.5, 1.5, 1.5)  # the first line would otherwise be hidden by the second
+        for run, label, colour, width in zip(runs, RETRY_POLICIES.values(), RETRY_COLOURS, widths, strict=True):
+            fast.plot([100 * share for share in run["fast_parts"]], color=colour, linewidth=width, label=label)
+        fast.axvspan(line["still_from_s"], line["still_from_s"] + line["still_s"], color=GREY, alpha=0.3, linewidth=0)
+        fast.set_title(title.replace(", ", ",\n"), fontsize=9)
+        fast.set_xlabel("time of the request, s")
+        retry_bars(answered, [100 * run["answered_part"] for run in runs], "{:.0f}", "answered at all, %")
+        retry_bars(attempts, [run["tries_per_request"] for run in runs], "{:.1f}", "attempts per request")
+    panels[0, 0].set_ylabel(f"answered within {ATTEMPT_MS:g} ms, %")
     title = f"Retry policies in a queueing model: load {line['load']:.0%}, one of three nodes stalls (grey)"
-    legend_above(drawn, above[0], title)
+    legend_above(drawn, panels[0, 0], title)
 
 
 # --- drawing --------------------------------------------------------------------------------------------------------
