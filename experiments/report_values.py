@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
+from statistics import median
 from typing import Any, Final
 
 from experiments import benchmarks_page
@@ -15,12 +16,17 @@ from experiments.shared.ordering import SIGNIFICANCE, differ, speedups, wins
 from experiments.shared.percentiles import publishable
 from zkv.client.options import DEFAULT_TIMEOUT_S
 from zkv.core.client.sending import ATTEMPT_MS
+from zkv.core.manager.admin.scaling_advice import BUSY_PERMILLE, IDLE_PERMILLE
+from zkv.core.node.memory import expiration
+from zkv.core.node.storage import timing_wheel
 from zkv.core.settings import ClusterSettings
 
 Records = Sequence[dict[str, Any]]
 Values = dict[str, str]
 
 THROUGHPUT_CLIENTS: Final = {"single": "single calls", "batched": "batches"}
+LISTED_SEEDS: Final = 5
+"""The most failed seeds that the report names for one record."""
 
 
 def number(value: float, unit: str = "") -> str:
@@ -48,12 +54,16 @@ def duration(seconds: float) -> str:
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Format a Markdown table."""
-    lines = [f"| {' | '.join(row)} |" for row in (header, *rows)]
-    return "\n".join([lines[0], "|---" * len(header) + "|", *lines[1:]])
+    return "\n".join([table_row(header), "|---" * len(header) + "|", *map(table_row, rows)])
+
+
+def table_row(cells: Sequence[str]) -> str:
+    """Format one row of a Markdown table."""
+    return f"| {' | '.join(cells)} |"
 
 
 def defaults() -> Values:
-    """Return the default timers, which fill the placeholders `${default_x}`."""
+    """Return the default timers and thresholds, which fill the placeholders `${default_x}`."""
     settings = ClusterSettings()
     return {
         "heartbeat": number(settings.heartbeat_ms, "ms"),
@@ -61,6 +71,10 @@ def defaults() -> Values:
         "dead": number(settings.dead_ms, "ms"),
         "attempt": number(ATTEMPT_MS, "ms"),
         "call": duration(DEFAULT_TIMEOUT_S),
+        "slot": f"{2 ** timing_wheel.BITS[0]} ms",
+        "reclaim": number(expiration.INTERVAL_MS, "ms"),
+        "busy": percent(BUSY_PERMILLE / 1000),
+        "idle": percent(IDLE_PERMILLE / 1000),
     }
 
 
@@ -119,6 +133,30 @@ def _throughput_comparisons(series: dict[str, list[dict[str, Any]]]) -> Values:
     }
 
 
+def floor(records: Records) -> Values:
+    """Return the rates of zkv and of the bare store, and the time that a call of one thread takes in each."""
+    stores = ("zkv", "bare, TCP", "bare, ZeroMQ")
+    values = {"turns": counted(len(records[-1]["per_s"]["zkv"]), "turn")}
+    rows = []
+    for line in sorted(records, key=lambda line: (line["call"], line["threads"])):
+        call = line["call"]
+        per_s = {store: median(line["per_s"][store]) for store in stores}
+        rates = [benchmarks_page.number(per_s[store]) for store in stores]
+        rows.append([f"`{call}`", str(line["threads"]), *rates, percent(per_s["zkv"] / per_s["bare, TCP"])])
+        if line["threads"] == 1:
+            values[f"{call}_zkv"] = number(1e6 / per_s["zkv"], "µs")
+            values[f"{call}_bare"] = number(1e6 / per_s["bare, TCP"], "µs")
+    head = [
+        "call",
+        "threads",
+        "zkv",
+        "bare store on TCP",
+        "bare store on ZeroMQ",
+        "zkv as a share of the bare store on TCP",
+    ]
+    return values | {"table": table(head, rows)}
+
+
 def balance(records: Records) -> Values:
     """Return the key count of the fullest node relative to the mean."""
     line = records[-1]
@@ -146,16 +184,31 @@ def cleanup(records: Records) -> Values:
     return {"keys": counted(max(row["keys"] for row in records[-1]["rows"]), "key")}
 
 
+def balancing(records: Records) -> Values:
+    """Return the mean reads beside a slow node, and the longest reads beside a small one."""
+    medians = records[-1]["medians"]
+    return {
+        "zkv": number(medians["zkv"]["slow"]["mean_ms"], "ms"),
+        "random": number(medians["random"]["slow"]["mean_ms"], "ms"),
+        "hedged": number(medians["zkv_hedged"]["small"]["longest_ms"], "ms"),
+        "unhedged": number(medians["zkv"]["small"]["longest_ms"], "ms"),
+    }
+
+
 def retries(records: Records) -> Values:
     """Return the outcome of immediate retries and of zkv's policy."""
     line = records[-1]
     immediate = line["found"]["at_once"]["in_order"]
+    own = line["found"]["budget"]["late_counts"]
     return {
         "load": percent(line["load"]),
         "stall": duration(line["still_s"]),
         "wasted": percent(immediate["wasted_part"]),
         "answered_immediate": percent(immediate["answered_part"]),
-        "answered_zkv": percent(line["found"]["budget"]["late_counts"]["answered_part"]),
+        "answered_zkv": percent(own["answered_part"]),
+        "recovered": duration(own["recovered_s"]),
+        "last_zkv": number(own["last_p50_ms"], "ms"),
+        "last_immediate": number(line["found"]["at_once"]["late_counts"]["last_p50_ms"], "ms"),
     }
 
 
@@ -264,33 +317,41 @@ def stress(records: Records) -> Values:
 
 
 def prove(records: Records) -> Values:
-    """Return the totals of the simulator's runs."""
-    return {
-        "runs": _total(line["seeds"] for line in records),
-        "duration": duration(3600 * sum(line["simulated_hours"] for line in records)),
-        "operations": _total(line["operations"] for line in records),
-        "faults": _total(sum(line["faults"].values()) for line in records),
-        "violations": _total(line["violations"] for line in records),
-    }
+    """Return a row for each record of the simulator, and the seeds that have failed."""
+    rows = []
+    for line in sorted(records, key=lambda line: bool(line["only_transactions"])):
+        name = "simulator, with transactions in every run" if line["only_transactions"] else "simulator"
+        counts = (line["operations"], sum(line["faults"].values()), line["violations"])
+        rows.append(_test_row(name, line["commit"], line["seeds"], 3600 * line["simulated_hours"], counts))
+    failures = [_failed_seeds(line) for line in records if line["violations"]]
+    return {"rows": "\n".join(rows), "outcome": "\n".join(failures) or "None of these seeds led to a violation."}
+
+
+def _failed_seeds(line: dict[str, Any]) -> str:
+    seeds = line["failed_seeds"]
+    listed = ", ".join(map(str, seeds[:LISTED_SEEDS]))
+    if len(seeds) > LISTED_SEEDS:
+        listed += f" and {len(seeds) - LISTED_SEEDS:,} more"
+    return f"At commit {line['commit']}, the simulator found a violation with {counted(len(seeds), 'seed')}: {listed}."
 
 
 def campaign(records: Records) -> Values:
-    """Return the totals of the chaos test's runs. The violations are those of all its workloads."""
+    """Return a row for each run of the chaos test. The violations are those of all its workloads."""
     undecided = sum(line[part]["undecided"] for line in records for part in ("warehouse", "gateways") if part in line)
     caveat = f"\nThe checks could not decide the order of the calls in {counted(undecided, 'group')} of keys."
+    rows = []
+    for line in records:
+        counts = (line["operations"], line["faults"], len(line["violations"]))
+        rows.append(_test_row("chaos test", line["commit"], 1, line["seconds"], counts))
     return {
-        "runs": str(len(records)),
-        "duration": duration(sum(line["seconds"] for line in records)),
-        "operations": _total(line["operations"] for line in records),
-        "faults": _total(line["faults"] for line in records),
-        "violations": _total(len(line["violations"]) for line in records),
+        "rows": "\n".join(rows),
         "unknown": counted(sum(line["unknown"] for line in records), "write"),
         "undecided": caveat if undecided else "",
     }
 
 
-def _total(counts: Iterable[int]) -> str:
-    return f"{sum(counts):,}"
+def _test_row(name: str, commit: str, runs: int, seconds: float, counts: Iterable[int]) -> str:
+    return table_row([name, commit, f"{runs:,}", duration(seconds), *(f"{count:,}" for count in counts)])
 
 
 EXPERIMENTS: Final[dict[str, Callable[[Records], Values]]] = {
@@ -298,9 +359,11 @@ EXPERIMENTS: Final[dict[str, Callable[[Records], Values]]] = {
     for function in (
         failover,
         throughput,
+        floor,
         balance,
         latency,
         cleanup,
+        balancing,
         retries,
         memory,
         striping,

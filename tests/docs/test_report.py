@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from experiments import report, report_values
+from experiments import report, report_claims, report_values
 from experiments.shared import record
 from experiments.shared.percentiles import RunTooShort
 
@@ -46,11 +46,66 @@ def test_every_recorded_violation_is_counted(
 ) -> None:
     for file in record.RESULTS.glob("*.jsonl"):
         shutil.copy(file, tmp_path)
-    line = report.results(name)[-1] | {"violations": violations}
+    line = report.results(name)[-1] | {"violations": violations, "failed_seeds": [7, 8], "only_transactions": None}
     (tmp_path / f"{name}.jsonl").write_text("\n".join(json.dumps(line | {"quick": each}) for each in (quick, False)))
     monkeypatch.setattr(record, "RESULTS", tmp_path)
-    [shown] = (text for text in report.report().splitlines() if text.startswith(f"| {row} |"))
-    assert shown.endswith("| 4 |")
+    shown = [text for text in report.report().splitlines() if text.startswith(f"| {row} |")]
+    assert [text.endswith("| 2 |") for text in shown] == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("seeds", "words"),
+    [
+        ([], "None of these seeds"),
+        ([17], "1 seed: 17."),
+        (list(range(11, 18)), "7 seeds: 11, 12, 13, 14, 15 and 2 more."),
+    ],
+)
+def test_outcome_of_the_simulator_follows_its_record(seeds: list[int], words: str) -> None:
+    clean = report.results("prove")[-1] | {"violations": 0, "failed_seeds": []}
+    line = clean | {"violations": len(seeds), "failed_seeds": seeds}
+    outcome = report_values.prove([clean, line])["outcome"]
+    assert words in outcome
+    assert ("None" in outcome) == (not seeds)
+
+
+def test_every_checked_claim_is_in_the_report() -> None:
+    template = " ".join(report.text().split())
+    assert [claim.words for claim in report_claims.CLAIMS if claim.words not in template] == []
+
+
+def test_result_that_contradicts_a_sentence_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for file in record.RESULTS.glob("*.jsonl"):
+        shutil.copy(file, tmp_path)
+    line = report.results("retries")[-1]
+    line["found"]["budget"]["late_counts"] |= {"answered_part": 0.999, "recovered_s": None}
+    (tmp_path / "retries.jsonl").write_text(json.dumps(line))
+    monkeypatch.setattr(record, "RESULTS", tmp_path)
+    with pytest.raises(report.Wrong, match=r"(?s)answers all requests.*with a budget recover"):
+        report.report()
+
+
+def test_cost_of_the_guarantees_compares_medians_with_the_bare_store_on_tcp() -> None:
+    per_s = {"zkv": [1, 2000, 9999], "bare, TCP": [8000] * 3, "bare, ZeroMQ": [4000] * 3}
+    values = report_values.floor([{"call": "get", "threads": 1, "per_s": per_s}])
+    assert values["table"].endswith("| `get` | 1 | 2,000 | 8,000 | 4,000 | 25 % |")
+    assert (values["get_zkv"], values["get_bare"]) == ("500 µs", "125 µs")
+
+
+def test_report_has_one_short_trace_with_a_kill() -> None:
+    assert report.text().count("```console") == 1
+    assert "launch.py kill" in report.trace()
+    assert len(report.trace().splitlines()) < 40
+
+
+def test_trace_that_ends_early_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    traces = tmp_path / "traces.txt"
+    traces.write_text(
+        "## three-nodes: A\n$ zkv-client put a 1\n## other: B\n$ zkv-client put a 1\n$ launch/launch.py stop\n"
+    )
+    monkeypatch.setattr(report, "TRACES", traces)
+    with pytest.raises(report.Wrong, match="make traces"):
+        report.trace()
 
 
 @pytest.mark.parametrize("client", ["single", "batched"])
