@@ -7,6 +7,7 @@ import pytest
 from tests.sim.test_call_costs import QuietPrograms
 from tests.support.hosts import on_host
 from zkv import AsyncClient, WatchLost
+from zkv.client.namespaces import stored_key
 from zkv.core import features
 from zkv.core.client.feature_gate import FeatureGate
 from zkv.core.limits import PINNED_EVENTS
@@ -14,6 +15,7 @@ from zkv.core.node.peers import streams
 from zkv.core.node.storage import watch_pins
 from zkv.core.node.waits.watch import REPLY_BYTES
 from zkv.core.settings import ClusterSettings
+from zkv.core.shardmap import shard_of
 
 LOST = "lost"
 HISTORY_BYTES = 20_000
@@ -282,3 +284,24 @@ async def test_client_from_before_the_cluster_had_formed_pins_its_first_watch(pa
     watch = await start(part.kv, "a")
     await fill_history(part.kv)
     assert await drain(watch) == []
+
+
+@on_cluster(nodes=2)
+async def test_watch_that_learns_of_pins_during_a_slow_start_outlives_the_writes_during_that_start(part, monkeypatch):
+    kv = part.kv
+    slow = part.sim.by_boot[part.sim.map.shards[1].primary]
+    key = next(key for key in "bcdefgh" if shard_of(stored_key(kv.namespace, key), 2) == 0)
+    await kv.put(key, 0)
+    slow.pause()
+    with monkeypatch.context() as patch:
+        patch.setattr(AsyncClient, "_knows_feature", lambda _, name: name != features.WATCH_PINS)
+        starting = asyncio.create_task(start(kv, "a"))
+        await asyncio.sleep(0.05)
+    for _ in range(30):
+        await kv.put(key, bytes(HISTORY_BYTES // 8))
+    assert not starting.done()
+    slow.resume()
+    watch = await starting
+    await kv.put("a", 1)
+    await fill_history(kv)
+    assert await drain(watch) == [1]

@@ -70,8 +70,7 @@ class PinnedPolls(WatchPolls):
         if self._tokens:
             return
         yield from super()._begin_steps()
-        # It has no pin yet if it is resumed, or if its client has only just learned of the feature.
-        if self._pinned_under is None and self._pin_id():
+        if self._pinned_under is None and self._pin_id():  # a resumed watch has no pin yet
             have_all_answered = yield from self._ask_steps(is_start=True)
             if have_all_answered:
                 self._pinned_under = self._map

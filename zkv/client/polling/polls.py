@@ -174,6 +174,11 @@ class WatchPolls:
             plan = tokens_plan(self._client.manager, self._prefixes_of(shards), shards, watch=watch)
             versions = yield plan
             tokens.advance(shards, versions)
+        if since is None and not watch and self._pin_id():
+            # A new watch that can have a pin gets it with its first tokens. This client has only just learned of pins,
+            # and while one node was slow to answer, the history of another may have dropped its token.
+            yield from self._begin_under(shard_map)
+            return
         self._pinned_under = shard_map if watch and since is None else None
         self._start_at(shard_map, tokens)
 
