@@ -82,6 +82,7 @@ NAVIGATION: Final = {
             "docs/reference/monitoring",
             "docs/reference/commands",
             "docs/reference/settings",
+            "docs/reference/upgrade-notes",
             "docs/benchmarks",
             "CHANGELOG",
         ],

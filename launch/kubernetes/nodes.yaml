@@ -21,7 +21,7 @@ metadata: {name: zkv-node}
 spec:
   serviceName: zkv-node
   # There is no `replicas`, so that `kubectl apply` keeps the number that `kubectl scale` has set. If you have applied
-  # a version of this file that had the field, first follow "Kubernetes" in docs/operating/upgrading.md.
+  # a version of this file that had the field, first follow "Kubernetes" in docs/reference/upgrade-notes.md.
   podManagementPolicy: Parallel
   selector: {matchLabels: {app: zkv-node}}
   template:

@@ -1,6 +1,7 @@
-"""The guide and the operating pages describe the present. Only the upgrade guide names earlier releases."""
+"""The guide and the operating pages describe the present. Earlier releases belong in the upgrade notes."""
 
 import re
+from itertools import pairwise
 
 import pytest
 
@@ -19,11 +20,20 @@ def releases_in(text):
     return RELEASE.findall(CODE.sub("", text))
 
 
-def test_only_the_upgrade_guide_names_earlier_releases():
+def test_guides_and_operating_pages_name_no_earlier_release():
     pages = [*ROOT.glob("docs/guide/*.md"), *ROOT.glob("docs/operating/*.md")]
     named = {page.name: found for page in pages if (found := releases_in(page.read_text(encoding="utf-8")))}
-    assert named.pop("upgrading.md")
-    assert not named, "move these sentences to upgrading.md; write other numbers with a unit or as code"
+    assert not named, "move these sentences to upgrade-notes.md; write other numbers with a unit or as code"
+
+
+def test_upgrade_notes_lead_from_each_release_to_the_current_one():
+    notes = (ROOT / "docs/reference/upgrade-notes.md").read_text(encoding="utf-8")
+    links = []
+    for newer, older in pairwise([CURRENT, *EARLIER]):
+        assert f"\n## From {older} to {newer}\n" in notes
+        anchor = f"from-{older}-to-{newer}".replace(".", "")
+        links.insert(0, f"[{older} to {newer}](#{anchor})")
+        assert f"\n|{older}|{', '.join(links)}|\n" in notes
 
 
 @pytest.mark.parametrize("text", ["It needs zkv\n0.4.", "a 0.1 server", "before 0.3.0, it", "## Working with v0.2"])

@@ -308,7 +308,7 @@ class ClusterSettings:
     oldest_client: str = setting(
         (
             "Oldest release of the clients that scan or watch the keys of collections. With 0.1, all clients before "
-            "0.3 see a collection as the tuple (kind, length); see docs/operating/upgrading.md."
+            "0.3 see a collection as the tuple (kind, length); see docs/reference/upgrade-notes.md."
         ),
         "0.2",
         choices=("0.1", "0.2"),

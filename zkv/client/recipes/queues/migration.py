@@ -1,4 +1,4 @@
-"""Move the jobs that zkv 0.1 has stored into the collection of their queue (docs/operating/upgrading.md).
+"""Move the jobs that zkv 0.1 has stored into the collection of their queue (docs/reference/upgrade-notes.md).
 
 Old producers leave no trace but their jobs, so only a scan finds them. A client scans when it first uses a queue, and
 then rarely. It scans often only while old clients seem to be active. Any number of threads and processes may move jobs
