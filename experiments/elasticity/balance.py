@@ -32,9 +32,9 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.filling import STEP, key_of
+from experiments.shared.progress import announced, progress, steps
 from experiments.shared.record import experiment, record
 from zkv import LocalCluster
-from zkv.cli.common.live import progress
 
 LIMIT_TIMES: Final = 1.03
 """Highest allowed ratio of the fullest node's keys to the mean."""
@@ -85,7 +85,7 @@ def spread(kind: str, *, nodes: int, replicas: int, keys: int, seed: int) -> dic
     """Put keys of one kind into a new cluster and return their distribution."""
     made = list(islice(KINDS[kind](random.Random(seed)), keys))
     with LocalCluster(nodes=nodes, replicas=replicas) as cluster:
-        with cluster.client(timeout_s=30) as kv, progress(f"{kind} keys", "keys") as show:
+        with cluster.client(timeout_s=30) as kv, progress("writing", "keys") as show:
             for start in range(0, keys, STEP):
                 kv.mput(dict.fromkeys(made[start : start + STEP], b""))
                 show(min(start + STEP, keys), keys)
@@ -137,6 +137,18 @@ def is_even(found: dict[str, Any]) -> bool:
     return bool(found["max_to_mean"] <= LIMIT_TIMES and found["shards_apart"] <= LIMIT_SHARDS)
 
 
+def chosen_kinds(kinds: tuple[str, ...], quick: bool) -> tuple[str, ...]:
+    """Return the kinds of keys that the options select."""
+    if quick:
+        return ("sequential",)
+    return kinds or tuple(KINDS)
+
+
+def expected_s(kinds: tuple[str, ...], keys: int, nodes: int, replicas: int, quick: bool, **_: Any) -> float:
+    """Return how long the script takes. Most of that time is spent on starting and stopping the nodes."""
+    return len(chosen_kinds(kinds, quick)) * (0.6 * nodes + 1e-5 * keys * replicas)
+
+
 @experiment(__doc__)
 @click.option("--kind", "kinds", type=click.Choice(list(KINDS)), multiple=True, help="Only these. [default: all]")
 @click.option("--keys", default=100_000, show_default=True)
@@ -144,10 +156,10 @@ def is_even(found: dict[str, Any]) -> bool:
 @click.option("--replicas", default=1, show_default=True)
 @click.option("--seed", default=1, show_default=True, help="Seed for UUIDs and words.")
 @click.option("--quick", is_flag=True, help="Smoke test: sequential keys only.")
+@announced(expected_s)
 def main(kinds: tuple[str, ...], keys: int, nodes: int, replicas: int, seed: int, quick: bool) -> None:
-    chosen = ("sequential",) if quick else kinds or tuple(KINDS)
     found = {}
-    for kind in chosen:
+    for kind in steps("kind of keys", chosen_kinds(kinds, quick)):
         found[kind] = spread(kind, nodes=nodes, replicas=replicas, keys=keys, seed=seed)
         click.echo(histogram(kind, found[kind]))
     record(

@@ -24,6 +24,7 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.filling import fill
 from experiments.shared.healing import LOOK_S, Meter
+from experiments.shared.progress import announced, steps
 from experiments.shared.record import experiment, record
 from tests.support.load import loaded
 from zkv import LocalCluster
@@ -93,9 +94,10 @@ def trial(keys: int, pace_s: float) -> list[dict[str, Any]]:
 @click.option("--keys", default=200_000, show_default=True)
 @click.option("--trials", default=3, show_default=True)
 @click.option("--pace-ms", default=0.0, show_default=True, help="Pause of each client process between two calls.")
+@announced(150)
 def main(keys: int, trials: int, pace_ms: float) -> None:
     failed = False
-    for number in range(trials):
+    for number in steps("trial", range(trials)):
         rows = trial(keys, pace_ms / 1000)
         for row in rows:
             click.echo(f"trial {number + 1}: " + ", ".join(f"{name} {figure}" for name, figure in row.items()))

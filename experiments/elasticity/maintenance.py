@@ -45,6 +45,7 @@ from experiments.memory.bulk.other_client import CallsBetween, Load, other_clien
 from experiments.memory.bulk.stores import processor_s
 from experiments.shared import redis_servers
 from experiments.shared.filling import key_of
+from experiments.shared.progress import announced, steps
 from experiments.shared.record import experiment, record
 from experiments.shared.verdict import conclude
 from tests.support.measuring import summary
@@ -145,24 +146,25 @@ def missed_targets(steps: dict[str, dict[str, dict[str, float]]]) -> Iterator[st
 @click.option("--shards", type=click.IntRange(1), default=24, show_default=True)
 @click.option("--rounds", type=click.IntRange(1), default=3, show_default=True, help="Turns of each side.")
 @click.option("--seconds", type=click.FloatRange(0.01), default=3.4, show_default=True, help="See above.")
+@announced(140)
 def main(keys: int, shards: int, rounds: int, seconds: float) -> None:
     if missing := redis_servers.missing():
         raise click.ClickException(f"install {missing}")
     sides: dict[str, Callable[[ExitStack], Zkv | Redis]] = {"zkv": partial(Zkv, shards=shards), "Redis": Redis}
     samples: dict[str, defaultdict[str, list[Sample]]] = {side: defaultdict(list) for side in sides}
     members = keys // 3
-    for side in [*sides] * rounds:
+    for side in steps("turn", [*sides] * rounds):
         with ExitStack() as stack:
             Trial(sides[side](stack), samples[side]).run_keys(keys, seconds)
         with ExitStack() as stack:
             Trial(sides[side](stack), samples[side]).run_sorted_set(members)
-    steps = {step: {side: figures(samples[side][step]) for side in sides} for step in samples["zkv"]}
-    for step, found in steps.items():
+    by_step = {step: {side: figures(samples[side][step]) for side in sides} for step in samples["zkv"]}
+    for step, found in by_step.items():
         ratios = {"zkv / Redis": {"cpu_s": round(found["zkv"]["cpu_s"] / found["Redis"]["cpu_s"], 2)}}
         for side, row in (found | ratios).items():
             click.echo(f"{step:9}{side:13}" + "  ".join(f"{name} {value}" for name, value in row.items()))
-    record("maintenance", keys=keys, members=members, shards=shards, rounds=rounds, steps=steps)
-    conclude(list(missed_targets(steps)))
+    record("maintenance", keys=keys, members=members, shards=shards, rounds=rounds, steps=by_step)
+    conclude(list(missed_targets(by_step)))
 
 
 if __name__ == "__main__":

@@ -37,6 +37,7 @@ from experiments.memory.bulk.other_client import CallsBetween, Load, other_clien
 from experiments.memory.bulk.stores import LIMIT_S, wait_until
 from experiments.shared.filling import fill
 from experiments.shared.healing import LOOK_S, REPORT_S, Meter
+from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from experiments.shared.verdict import conclude
 from zkv import LocalCluster
@@ -107,6 +108,7 @@ class Trial:
 @experiment(__doc__)
 @click.option("--keys", type=click.IntRange(0), default=1_000_000, show_default=True, help="With values of 100 bytes.")
 @click.option("--callers", type=click.IntRange(1), default=4, show_default=True, help="Threads of the client.")
+@announced(150)
 def main(keys: int, callers: int) -> None:
     with (
         TemporaryDirectory(prefix="zkv-planned-") as directory,

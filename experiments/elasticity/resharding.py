@@ -23,6 +23,7 @@ from typing import Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from zkv import Client
 from zkv.launcher.files.rundir import RunDir
@@ -61,6 +62,7 @@ def batches(keys: int, value_bytes: int) -> Iterator[dict[str, bytes]]:
 @click.option("--value-bytes", default=100, show_default=True)
 @click.option("--ttl", type=float, help="Give every key this time to live, in seconds.")
 @click.option("--quick", is_flag=True, help="Smoke test: a thousand keys.")
+@announced(200)
 def main(keys: int, value_bytes: int, ttl: float | None, quick: bool) -> None:
     keys, down_s = 1000 if quick else keys, {}
     with tempfile.TemporaryDirectory(prefix="zkv-resharding-") as run_dir:

@@ -23,6 +23,7 @@ from typing import Any, Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced, steps
 from experiments.shared.record import experiment, record
 from experiments.shared.stub_cluster import StubCluster
 from zkv.core.manager.shards.scheduler import candidates
@@ -105,8 +106,9 @@ def rest(nodes: int) -> dict[str, float]:
 
 @experiment(__doc__)
 @click.option("--nodes", "sizes", multiple=True, type=click.IntRange(50, 4096), default=(100, 1000))
+@announced(50)
 def main(sizes: tuple[int, ...]) -> None:
-    for nodes in sizes:
+    for nodes in steps("size", sizes):
         figures = formed(nodes) | {"rest": rest(nodes), "at_once": grow(nodes)}
         click.echo("\n  ".join([f"{nodes} nodes:", *(f"{name}: {value}" for name, value in figures.items())]))
         record("scale", key=("nodes",), nodes=nodes, shards=NODE_SHARDS * nodes, **figures)

@@ -30,10 +30,10 @@ from typing import Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced, progress
 from experiments.shared.record import experiment, record
 from tests.support.measuring import summary
 from zkv import AckLevel, Client, LocalCluster, ZkvError
-from zkv.cli.common.live import progress
 from zkv.core.shardmap import shard_of
 from zkv.runtime.client.admin_link import AdminLink
 
@@ -118,6 +118,7 @@ def death(ack: str, after_s: float, cut_s: float) -> dict[str, int]:
 @click.option("--cut-ms", default=100.0, show_default=True, help="Length of the partition before the kill.")
 @click.option("--seed", default=1, show_default=True)
 @click.option("--quick", is_flag=True, help="Smoke test: half a second of puts and one death of each kind.")
+@announced(140)
 def main(seconds: float, deaths: int, cut_ms: float, seed: int, quick: bool) -> None:
     if quick:
         seconds, deaths = 0.5, 1

@@ -28,9 +28,9 @@ import click
 from click.testing import CliRunner
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced, progress
 from zkv import Client, LocalCluster
 from zkv.cli.commands.datadir import verify
-from zkv.cli.common.live import progress
 from zkv.runtime.wal.segments import read_extent, segment_files
 
 NODES: Final = 3
@@ -125,6 +125,7 @@ def prune(data: Path, mirror: Path) -> None:
 @click.option("--replicas", default=2, show_default=True)
 @click.option("--seed", default=1, show_default=True)
 @click.option("--quick", is_flag=True, help="Smoke test: two copies.")
+@announced(120)
 def main(copies: int, replicas: int, seed: int, quick: bool) -> None:
     copies = 2 if quick else copies
     wrong = failed = compacting = 0

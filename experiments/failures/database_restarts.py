@@ -21,6 +21,7 @@ import click
 
 ROOT: Final = Path(__file__).parents[2]
 sys.path.insert(0, str(ROOT))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced, steps  # noqa: E402
 from tests.support.processes import Children, free_ports  # noqa: E402
 from zkv import Client, LocalCluster  # noqa: E402
 from zkv.launcher.ports import HOST  # noqa: E402
@@ -92,11 +93,12 @@ def check_worker(children: Children, kv: Client, arguments: str, restart: Callab
 
 
 @click.command(help=__doc__)
+@announced(90)
 def main() -> None:
     (port,) = free_ports(1)
     with postgresql(port) as restart, LocalCluster(nodes=1) as cluster, cluster.client() as kv, Children() as children:
         create_project(children.directory, port)
-        for arguments in WORKERS:
+        for arguments in steps("worker", WORKERS):
             check_worker(children, kv, arguments, restart)
 
 

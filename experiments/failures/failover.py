@@ -37,12 +37,12 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.failures.timeline import NODES, REPLICAS, Cluster, Settings, timeline
+from experiments.shared.progress import announced, progress
 from experiments.shared.record import experiment, record
 from tests.support.load import Written
 from tests.support.measuring import percentile
 from tests.support.namespaces import CLIENTS, MANAGER, NamespacedCluster, Network, missing
 from zkv import Client, LocalCluster, ZkvError
-from zkv.cli.common.live import progress
 from zkv.core.shardmap import shard_of
 from zkv.runtime.client.admin_link import AdminLink
 
@@ -215,6 +215,7 @@ def told_of(events: dict[str, Any]) -> str:
 @click.option("--keys", default=20_000, show_default=True, help="Timeline: keys.")
 @click.option("--seed", default=1, show_default=True, help="Timeline: seed for the order of keys.")
 @click.option("--quick", is_flag=True, help="Smoke test: a short timeline, two trials of each kind.")
+@announced(190)
 def main(part: str, kills: int, stops: int, partitions: int, per_s: float, keys: int, seed: int, quick: bool) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so that the namespaces are removed
     settings = Settings(per_s, processes=2, keys=keys, quiet_s=3.0, held_s=2.0, seed=seed)

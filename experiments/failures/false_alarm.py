@@ -22,6 +22,7 @@ from pathlib import Path
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced
 from tests.support.processes import running
 from zkv import LocalCluster
 
@@ -35,6 +36,7 @@ def burn(end: Connection) -> None:
 @click.command(help=__doc__)
 @click.option("--seconds", default=120, show_default=True)
 @click.option("--burners", default=2 * (os.cpu_count() or 1), show_default=True, help="CPU-bound processes.")
+@announced(lambda seconds, **_: seconds + 5)
 def main(seconds: int, burners: int) -> None:
     with LocalCluster(nodes=5, replicas=3) as cluster, cluster.client(timeout_s=30) as kv:
         before = cluster.health()["map_version"]

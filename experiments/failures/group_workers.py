@@ -26,6 +26,7 @@ from typing import Any, Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced
 from zkv import Client, LocalCluster, ZkvError
 from zkv.bench.chaos.crews.member import MemberJob
 from zkv.bench.chaos.groups.crew import GroupCrew
@@ -88,6 +89,7 @@ def trial(entries: int, seed: int, batch: int = 1, per_s: float = ENTRIES_PER_S)
 @click.option("--entries", type=click.IntRange(min=1), default=10_000, show_default=True)
 @click.option("--batch", type=click.IntRange(1, 100), default=1, show_default=True, help="Most entries per commit.")
 @click.option("--seed", type=int, help="Seed for the faults; random by default.")
+@announced(420)
 def main(entries: int, batch: int, seed: int | None) -> None:
     figures = trial(entries, secrets.randbelow(2**31) if seed is None else seed, batch)
     click.echo(figures)

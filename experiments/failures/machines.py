@@ -19,6 +19,7 @@ from pathlib import Path
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced, steps
 from tests.support import namespaces
 from tests.support.machine_trial import DAEMONS, HOSTS, Trial, inject_slurm_faults, inject_ssh_faults
 from tests.support.services import Site, missing
@@ -26,8 +27,9 @@ from tests.support.services import Site, missing
 
 @click.command(help=__doc__)
 @click.option("--on", "engines", type=click.Choice([*DAEMONS]), multiple=True, default=[*DAEMONS])
+@announced(90)
 def main(engines: tuple[str, ...]) -> None:
-    for on in engines:
+    for on in steps("site", engines):
         if lack := namespaces.missing() or missing(DAEMONS[on]):
             click.echo(f"{on} skipped: {lack}")
             continue

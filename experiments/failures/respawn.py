@@ -28,6 +28,7 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.filling import STEP, fill, key_of, value_of
 from experiments.shared.healing import HEALTHY_S, Meter, wait_healthy
+from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from tests.support.load import loaded
 from zkv import Client, LocalCluster
@@ -137,6 +138,7 @@ def trial(first: str, role: str, keys: int) -> dict[str, Any]:
 @click.option("--trials", type=click.IntRange(min=1), default=10, show_default=True)
 @click.option("--keys", type=click.IntRange(min=1000), default=100_000, show_default=True)
 @click.option("--seed", default=1, show_default=True)
+@announced(160)
 def main(trials: int, keys: int, seed: int) -> None:
     rng = random.Random(seed)
     counted, good = 0, True

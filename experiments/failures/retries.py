@@ -29,6 +29,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from tests.support.measuring import percentile
 from zkv.core.client.sending import ATTEMPT_MAX_MS, ATTEMPT_MS
@@ -255,6 +256,7 @@ def figures(model: Model, after_s: float) -> dict[str, Any]:
 @click.option("--still-s", default=3.0, show_default=True, help="How long one node stalls.")
 @click.option("--seconds", default=40, show_default=True, help="Simulated time.")
 @click.option("--seed", default=1, show_default=True)
+@announced(20)
 def main(load: float, still_s: float, seconds: int, seed: int) -> None:
     found: dict[str, dict[str, Any]] = {name: {} for name in RETRIES}
     for name, retries in RETRIES.items():

@@ -23,6 +23,7 @@ from tempfile import TemporaryDirectory
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced
 from experiments.shared.verdict import conclude
 from tests.support.shop import NAMESPACE, run_trial
 from zkv import LocalCluster
@@ -32,6 +33,7 @@ from zkv import LocalCluster
 @click.option("--customers", type=click.IntRange(1), default=4, show_default=True, help="Concurrent customers.")
 @click.option("--requests", type=click.IntRange(1), default=500, show_default=True, help="Minimum after each step.")
 @click.option("--namespace", default=NAMESPACE, show_default=True, help="Without braces, it uses all shards.")
+@announced(45)
 def main(customers: int, requests: int, namespace: str) -> None:
     with TemporaryDirectory(prefix="zkv-shop-") as directory, LocalCluster(3, data_dir=directory) as cluster:
         trial, wrong = run_trial(cluster, customers, requests, namespace)

@@ -28,6 +28,7 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.failures.forwarder import Slowness, start_forwarder
 from experiments.shared.healing import wait_healthy
+from experiments.shared.progress import announced, steps
 from tests.support.measuring import percentile
 from tests.support.processes import Children, free_ports
 from zkv import Client
@@ -107,13 +108,14 @@ def measure(manager: str, way: dict[str, Any], values: dict[str, str], seconds: 
 @click.option("--delay-ms", default=10.0, show_default=True, help="One-way delay.")
 @click.option("--keys", default=1000, show_default=True)
 @click.option("--seed", default=1, show_default=True)
+@announced(lambda runs, seconds, **_: runs * len(STATES) * len(WAYS) * seconds + 10)
 def main(runs: int, seconds: float, delay_ms: float, keys: int, seed: int) -> None:
     values = {f"key{number:06d}": f"value{number:06d}" for number in range(keys)}
     found: dict[str, dict[str, list[dict[str, float]]]] = {way: {state: [] for state in STATES} for way in WAYS}
     with cluster() as (manager, slowness, _):
         with Client(manager, timeout_s=20) as kv:
             kv.mput(values)
-        for number in range(runs):
+        for number in steps("run", range(runs)):
             for state in STATES:
                 slowness.delay(delay_ms if state == "slowed" else 0.0)
                 for way, options in WAYS.items():

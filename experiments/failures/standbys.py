@@ -22,17 +22,18 @@ from typing import Any
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced, progress
 from tests.support import namespaces
 from tests.support.load import loaded
 from tests.support.measuring import summary
 from tests.support.services import missing
 from tests.support.standby_trial import FAULTS, NODES, SPAN_S, Cluster, depose
-from zkv.cli.common.live import progress
 
 
 @click.command(help=__doc__)
 @click.option("--faults", default=52, show_default=True, help="Faults of the leader only.")
 @click.option("--with-node", default=12, show_default=True, help="Faults of the leader while a node is killed.")
+@announced(360)
 def main(faults: int, with_node: int) -> None:
     if lack := namespaces.missing() or missing("etcd"):
         click.echo(f"skipped: {lack}")

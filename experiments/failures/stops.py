@@ -26,9 +26,9 @@ from typing import Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced, progress
 from tests.support.measuring import summary
 from zkv import Client, LocalCluster, ZkvError
-from zkv.cli.common.live import progress
 
 NODES: Final = 3
 WRITERS: Final = 4
@@ -67,6 +67,7 @@ class Writer(threading.Thread):
 @click.option("--replicas", default=2, show_default=True)
 @click.option("--seed", default=1, show_default=True)
 @click.option("--quick", is_flag=True, help="Smoke test: two stops.")
+@announced(60)
 def main(stops: int, replicas: int, seed: int, quick: bool) -> None:
     stops, rng = 2 if quick else stops, random.Random(seed)
     known: dict[str, int] = {}

@@ -32,6 +32,7 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.filling import fill
 from experiments.shared.healing import wait_healthy
+from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from tests.support.load import loaded
 from zkv import LocalCluster
@@ -97,6 +98,7 @@ def trial(width: int, keys: int) -> dict[str, Any]:
 @click.option("--keys", default=60_000, show_default=True, help=f"With values of {VALUE_BYTES} bytes.")
 @click.option("--runs", default=1, show_default=True, help="Clusters for each width.")
 @click.option("--quick", is_flag=True, help="Smoke test: 20,000 keys, one run.")
+@announced(40)
 def main(keys: int, runs: int, quick: bool) -> None:
     if quick:
         keys, runs = 20_000, 1

@@ -19,11 +19,11 @@ from multiprocessing.connection import Connection
 from typing import Any, Final, NamedTuple
 
 from experiments.shared.filling import fill, key_of, value_of
+from experiments.shared.progress import progress
 from tests.support.measuring import percentile
 from tests.support.namespaces import CLIENTS, MANAGER, NamespacedCluster, Network
 from tests.support.processes import working
 from zkv import AsyncClient, LocalCluster, ZkvError
-from zkv.cli.common.live import progress
 
 NODES: Final = 5
 REPLICAS: Final = 3

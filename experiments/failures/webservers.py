@@ -20,6 +20,7 @@ from pathlib import Path
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced, steps
 from tests.support.webservers import SERVERS, is_installed, measure
 
 
@@ -27,9 +28,10 @@ from tests.support.webservers import SERVERS, is_installed, measure
 @click.option("--server", "servers", type=click.Choice(SERVERS), multiple=True, help="Only this one; may be repeated.")
 @click.option("--users", type=click.IntRange(1, 64), default=8, show_default=True, help="Concurrent requests.")
 @click.option("--requests", type=click.IntRange(3), default=300, show_default=True, help="Minimum per user.")
+@announced(45)
 def main(servers: tuple[str, ...], users: int, requests: int) -> None:
     figures = {}
-    for server in servers or SERVERS:
+    for server in steps("server", servers or SERVERS):
         if not is_installed(server):
             click.echo(f"{server}: skipped, not installed")
             continue

@@ -27,6 +27,7 @@ from celery.result import ResultSet
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared import redis_servers
+from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from tests.support.celery_workers import Deployment
 from tests.support.processes import Children
@@ -136,6 +137,7 @@ def faults(tasks: int) -> None:
 @click.option("--part", "parts", type=click.Choice(["speed", "faults"]), multiple=True)
 @click.option("--rounds", type=click.IntRange(min=1), default=9, show_default=True, help="Turns of each side.")
 @click.option("--tasks", type=click.IntRange(min=1), default=10_000, show_default=True, help="Tasks under faults.")
+@announced(240)
 def main(parts: tuple[str, ...], rounds: int, tasks: int) -> None:
     for part, run in {"speed": lambda: speed(rounds), "faults": lambda: faults(tasks)}.items():
         if not parts or part in parts:

@@ -31,6 +31,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
+from experiments.shared.progress import announced, steps
 from experiments.shared.redis_servers import start_redis
 from tests.support.processes import Children
 from zkv import LocalCluster
@@ -206,9 +207,10 @@ def run_suite(suite: Suite) -> tuple[list[Element], set[str]]:
 
 @click.command(help=__doc__)
 @click.argument("names", nargs=-1, type=click.Choice(list(SUITES)))
+@announced(1800)
 def main(names: tuple[str, ...]) -> None:
     unexplained = 0
-    for name in names or SUITES:
+    for name in steps("suite", names or SUITES):
         cases, fail_on_redis = run_suite(SUITES[name])
         errors = errors_in(cases)
         skipped = {id_of(case): skip.get("message") for case in cases if (skip := case.find("skipped")) is not None}

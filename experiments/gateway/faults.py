@@ -34,6 +34,7 @@ from redis.retry import Retry
 from rq import Queue, get_current_job
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced
 from experiments.shared.record import ROOT
 from tests.support.processes import Children
 from zkv import LocalCluster
@@ -165,6 +166,7 @@ def report_transfers(results: GatewayResults) -> Counter[str]:
 
 @click.command(help=__doc__)
 @click.option("--jobs", type=click.IntRange(min=1), default=5000, show_default=True)
+@announced(lambda jobs: jobs / 2 + 30)
 def main(jobs: int) -> None:
     with LocalCluster(4, 3, shards=SHARDS, respawn=True) as cluster, Children() as children, WorkerPool() as workers:
         site = ClusterRecords(children.directory / "records", SHARDS, evicts=False)

@@ -27,6 +27,7 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.gateway import workers
 from experiments.gateway.workers import JOBS_PACKAGE, Library, python_library
+from experiments.shared.progress import announced, steps
 from experiments.shared.record import experiment, record
 from tests.support.processes import Children
 from zkv.launcher.spec import HOLD_MODES
@@ -74,11 +75,12 @@ def failures_in_pause(
     "--stall-s", type=click.FloatRange(min=1), default=30.0, show_default=True, help="How long a job may be late."
 )
 @click.option("--rounds", type=click.IntRange(min=1), default=1, show_default=True)
+@announced(220)
 def main(names: tuple[str, ...], path: str | None, hold: str, pause_s: float, stall_s: float, rounds: int) -> None:
     if shutil.which("redis-server") is None:
         raise click.UsageError("the comparison needs the program redis-server")
     has_failed = False
-    for name in names or LIBRARIES:
+    for name in steps("library", names or LIBRARIES):
         if (version := LIBRARIES[name].version(path)) is None:
             click.echo(f"{name} is skipped, because it is not installed (see --help)")
             continue

@@ -38,6 +38,7 @@ from rq import Queue, SimpleWorker
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.gateway.processes import checkout_of, start_gateway, start_gateway_of
+from experiments.shared.progress import announced
 from experiments.shared.record import ROOT, experiment, record
 from experiments.shared.redis_servers import start_redis, versions
 from experiments.shared.turns import interleave, timed
@@ -192,6 +193,7 @@ def compare_checkouts(other: str, rounds: int) -> bool:
 @experiment(__doc__)
 @click.option("--rounds", type=click.IntRange(min=1), default=7, show_default=True, help="Turns for each side.")
 @click.option("--against", metavar="FOLDER|COMMIT", help="Compare with this version of zkv instead of Redis.")
+@announced(150)
 def main(rounds: int, against: str | None) -> None:
     if against is not None:
         sys.exit(compare_checkouts(against, rounds))

@@ -35,6 +35,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.gateway.processes import start_gateway
+from experiments.shared.progress import announced, steps
 from experiments.shared.record import ROOT
 from tests.support.processes import Children, free_ports
 from zkv import LocalCluster
@@ -252,6 +253,7 @@ class Trial:
     type=click.Path(exists=True, file_okay=False, resolve_path=True),
     help="Where arq is.",
 )
+@announced(300)
 def main(
     names: tuple[str, ...],
     uses_redis: bool,
@@ -265,7 +267,7 @@ def main(
     if uses_redis and shutil.which("redis-server") is None:
         raise click.UsageError("--redis needs the program redis-server")
     has_failed = False
-    for name in names or LIBRARIES:
+    for name in steps("library", names or LIBRARIES):
         path = arq_path if name == "arq" else None
         if LIBRARIES[name].version(path) is None:
             click.echo(f"{name} is skipped, because it is not installed (see --help)")

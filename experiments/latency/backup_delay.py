@@ -29,6 +29,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.filling import fill, key_of, value_of
+from experiments.shared.progress import announced
 from experiments.shared.record import ROOT, experiment, record
 from experiments.shared.verdict import conclude
 from zkv import AsyncClient, LocalCluster
@@ -86,6 +87,7 @@ async def measure(manager: str, directory: Path, keys: int, think_ms: float) -> 
 @experiment(__doc__)
 @click.option("--keys", default=KEYS, show_default=True, type=click.IntRange(1))
 @click.option("--think-ms", default=100.0, show_default=True, help="The mean time that a writer waits between writes.")
+@announced(180)
 def main(keys: int, think_ms: float) -> None:
     with (
         tempfile.TemporaryDirectory(prefix="zkv-backup-") as top,

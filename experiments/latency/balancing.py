@@ -34,6 +34,7 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.failures.slow_replica import cluster
 from experiments.shared.filling import fill, key_of
+from experiments.shared.progress import announced, steps
 from experiments.shared.record import experiment, record
 from tests.support.measuring import median_of
 from tests.support.processes import answer, running
@@ -178,6 +179,7 @@ def reader(end: Connection, manager: str, way: str) -> None:
 @click.option("--runs", default=3, show_default=True)
 @click.option("--seconds", default=1.0, show_default=True, help="Length of each measurement.")
 @click.option("--quick", is_flag=True, help="Smoke test: one run of half a second each.")
+@announced(110)
 def main(runs: int, seconds: float, quick: bool) -> None:
     if quick:
         runs, seconds = 1, 0.5
@@ -187,7 +189,7 @@ def main(runs: int, seconds: float, quick: bool) -> None:
             fill(kv, range(KEYS), VALUE_BYTES)
         with AdminLink(manager, timeout_s=10) as link:
             boot = next(int(node["boot"], 16) for node in link.status()["nodes"] if node["name"] == "server1")
-        for _ in range(runs):
+        for _ in steps("run", range(runs)):
             for way, of in rows.items():
                 with running(reader, manager, way) as client:
                     answer(client)

@@ -23,6 +23,7 @@ from typing import Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from zkv import Client, LocalCluster
 
@@ -86,6 +87,7 @@ def wakings(kv: Client, times: int, pause_s: float) -> tuple[list[float], list[f
 @click.option("--gets", default=6, show_default=True, help="How many times the cluster is woken up.")
 @click.option("--wal", is_flag=True, help="Give the nodes a data directory.")
 @click.option("--secret", is_flag=True, help="Give the cluster a secret.")
+@announced(lambda seconds, pause, gets, **_: seconds + (1 + gets) * pause + 5)
 def main(nodes: int, copies: int, seconds: float, pause: float, gets: int, wal: bool, secret: bool) -> None:
     with (
         tempfile.TemporaryDirectory() as directory,

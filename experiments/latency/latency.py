@@ -20,6 +20,7 @@ from typing import Any, Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from zkv import Client, LocalCluster
 from zkv.bench.clients import Plan, fill, run
@@ -74,6 +75,7 @@ def by_size(manager: str, seconds: float) -> list[dict[str, Any]]:
 @experiment(__doc__)
 @click.option("--seconds", default=10.0, show_default=True, help="Length of each measurement.")
 @click.option("--quick", is_flag=True, help="Smoke test: measurements of one second.")
+@announced(100)
 def main(seconds: float, quick: bool) -> None:
     if quick:
         seconds = 1.0

@@ -33,6 +33,7 @@ from typing import Any, Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced, progress, step
 from experiments.shared.record import experiment, record
 from zkv import AsyncClient, LocalCluster, ZkvError
 from zkv.bench.chaos.churn import Churn, ring, written
@@ -40,7 +41,6 @@ from zkv.bench.chaos.register_check import MARGIN_MS, NEVER, Get, Put, Verdict, 
 from zkv.bench.clients import Show, exact_loop
 from zkv.bench.pacing import SECOND_NS
 from zkv.bench.tally import GET, PUT, Tally, table_of
-from zkv.cli.common.live import progress
 from zkv.errors import LaunchError
 
 QUICK_S: Final = 5.0
@@ -203,15 +203,22 @@ def measured(
 ) -> tuple[Load, list[str], Churn | None]:
     """Run the load. Return it, the names of the nodes, and the record of placement changes."""
     with ExitStack() as stack:
+        step("step 1 of 3: starting the cluster")
         cluster, file = cluster_of(stack, nodes, replicas, shard_map, churn)
         load = Load(settings, cluster.manager)
         churner = Churn(file, cluster.manager, settings.seed) if churn else None
+        step(f"step 2 of 3: sending requests to {len(cluster.names)} nodes for {settings.duration_s:g} s")
         gc.collect()
         gc.freeze()  # existing objects are not traversed while latencies are measured
-        show = stack.enter_context(progress("load", "requests"))
+        show = stack.enter_context(progress("answered", "requests"))
         with churner or nullcontext(), asyncio.Runner(loop_factory=exact_loop) as runner:
             runner.run(load.run(show))
         return load, cluster.names, churner
+
+
+def expected_s(duration_s: float, quick: bool, **_: Any) -> float:
+    """Return how long the script takes, including the start and the stop of the cluster."""
+    return (min(QUICK_S, duration_s) if quick else duration_s) + 4
 
 
 @experiment(__doc__)
@@ -238,6 +245,7 @@ def measured(
 )
 @click.option("--seed", type=int, default=1, show_default=True, help="Seed for the sequence of keys.")
 @click.option("--quick", is_flag=True, help=f"Run for at most {QUICK_S:g} seconds.")
+@announced(expected_s)
 def main(
     shard_map: str | None, nodes: int | None, replicas: int | None, churn: bool, quick: bool, **options: Any
 ) -> None:
@@ -255,6 +263,7 @@ def main(
         load, names, churner = measured(settings, nodes, replicas, shard_map, churn)
     except (ZkvError, LaunchError, OSError) as error:
         raise click.ClickException(str(error)) from None
+    step(f"step 3 of 3: checking the results of {len(load.gets):,} gets")
     verdict = judge(load.puts, load.gets)
     click.echo(report(load, verdict))
     churned: dict[str, Any] | None = None

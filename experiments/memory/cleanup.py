@@ -32,6 +32,7 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.memory.expiry import Flow
 from experiments.shared.filling import key_of
+from experiments.shared.progress import announced, steps
 from experiments.shared.record import experiment, record
 from tests.support.measuring import median_of
 from zkv.core.node.memory.expiration import INTERVAL_MS, RECLAIMED_AT_ONCE
@@ -158,6 +159,7 @@ def ms(figure: float) -> str:
 @click.option("--runs", default=3, show_default=True)
 @click.option("--seed", default=1, show_default=True)
 @click.option("--quick", is_flag=True, help="Smoke test: a tenth of the keys, one second, one run.")
+@announced(200)
 def main(seconds: int, runs: int, seed: int, quick: bool) -> None:
     part = 1
     if quick:
@@ -167,7 +169,7 @@ def main(seconds: int, runs: int, seed: int, quick: bool) -> None:
     )
     gc.disable()  # a node also keeps the garbage collector away from its tables
     rows = []
-    for keys, writes_per_s in cases:
+    for keys, writes_per_s in steps("case", cases):
         for way in WAYS:
             found = [measure(way, keys, writes_per_s, seconds, seed + run) for run in range(runs)]
             medians = {name: median_of(found, name) for name in found[0]}

@@ -34,10 +34,10 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.filling import fill, key_of, put_with_ttls, value_of
+from experiments.shared.progress import announced, progress
 from tests.support.measuring import cpu_s, curve, median_of, paced, summary
 from tests.support.processes import working
 from zkv import Client, LocalCluster
-from zkv.cli.common.live import progress
 from zkv.runtime.client.admin_link import AdminLink
 
 NODES: Final = 3
@@ -292,6 +292,7 @@ def writes(settings: Settings) -> dict[str, Any]:
 @click.option("--batches-per-s", default=50, show_default=True, help=f"Batches of {BATCH} keys per second.")
 @click.option("--seed", default=1, show_default=True)
 @click.option("--quick", is_flag=True, help="Smoke test: 50,000 keys, one run, two seconds.")
+@announced(420)
 def main(part: str, quick: bool, **options: Any) -> None:
     if quick:
         options |= {"keys": 50_000, "runs": 1, "seconds": 2.0, "expiring_per_s": 1000}

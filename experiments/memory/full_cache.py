@@ -31,6 +31,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared import redis_servers
+from experiments.shared.progress import announced
 from tests.support.processes import Children
 from zkv import Client, LocalCluster, ZkvError
 from zkv.launcher.ports import HOST
@@ -280,6 +281,7 @@ def problems(figures: dict[str, Any]) -> list[str]:
 @click.option("--seed", default=1, show_default=True)
 @click.option("--nodes", type=click.IntRange(1, 3), default=3, show_default=True)
 @click.option("--namespace", default="{redis}", show_default=True, help="An empty name stands for no namespace.")
+@announced(lambda seconds, **_: seconds + 60)
 def main(seconds: float, limit_mb: int, seed: int, nodes: int, namespace: str) -> None:
     if missing := redis_servers.missing():
         click.echo(f"Redis is left out, because it needs {missing}", err=True)

@@ -18,6 +18,7 @@ import click
 import redis
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from experiments.shared.redis_servers import start_redis
 from tests.support.measuring import rss_bytes
@@ -65,6 +66,7 @@ def bytes_per_item(pid: int, client: Any, fill: Fill, items: int, step: int) -> 
 
 
 @experiment(__doc__)
+@announced(25)
 def main() -> None:
     for kind, (items, step, fill, fill_redis) in KINDS.items():
         with LocalCluster(1, history_bytes=2**16) as cluster, cluster.client(timeout_s=30) as kv:

@@ -21,7 +21,6 @@ For each phase, the script reports the longest call of each client, the longest 
 the peak resident memory of the largest node. Steps in which Python resized the shard's dict are reported separately. It
 exits with status 1 if a client got an error or a wrong value, and with 3 if another step took longer than 50 ms.
 
-A full run takes a few minutes.
 
 \b
     python experiments/memory/large_shard.py
@@ -47,6 +46,7 @@ sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repositor
 from experiments.memory.timed_node import TimedStep
 from experiments.shared.filling import STEP, fill
 from experiments.shared.healing import LOOK_S, wait_healthy
+from experiments.shared.progress import announced, steps
 from experiments.shared.record import experiment, record
 from experiments.shared.verdict import conclude
 from tests.support.load import Load, loaded
@@ -262,6 +262,7 @@ def measure(
 ) -> dict[str, Any]:
     """Run the phases with the given names on a new cluster, and those that they need."""
     chosen = {"add", *names, *map(NEEDED_PHASES.get, names)}
+    in_order = [name for name in PHASES if name in chosen]
     with Children() as children:
         settings = ["--nodes", "3", "--replicas", "3", "--tombstone-ms", str(TOMBSTONE_MS), "--dead-ms", str(dead_ms)]
         command = python_command("zkv.cli.manager", "--bind", f"tcp://{HOST}:0", "--in-memory", "--founding", *settings)
@@ -276,9 +277,9 @@ def measure(
                 loaded(manager, 1, pace_s=PACE_S, namespace=NAMESPACE) as load,
                 loaded(manager, 1, pace_s=PACE_S, namespace=OTHER_NAMESPACE) as other,
             ):
-                phases = [bed.run(name, kv) for name in PHASES if name in chosen]
-        steps = bed.steps()
-    figures = [figures_of(phase, load, steps, other) for phase in phases]
+                phases = [bed.run(name, kv) for name in steps("phase", in_order)]
+        timed_steps = bed.steps()
+    figures = [figures_of(phase, load, timed_steps, other) for phase in phases]
     return {"phases": figures, "errors": load.errors + other.errors, "lost": load.lost + other.lost}
 
 
@@ -293,6 +294,7 @@ def measure(
     type=click.IntRange(DEFAULTS.dead_ms),
     help="The cluster's setting. Raise it on a busy machine.",
 )
+@announced(600)
 def main(keys: int, value_bytes: int, names: tuple[str, ...], dead_ms: int) -> None:
     found = measure(keys, value_bytes, names or PHASES, dead_ms)
     for phase in found["phases"]:

@@ -45,9 +45,10 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.memory.bulk.other_client import KEYS, QUIET, WRONG, Call, Load, other_client
 from experiments.memory.bulk.stores import SCORES, Redis, Zkv, processor_s, wait_until
-from experiments.shared import redis_servers
+from experiments.shared import progress, redis_servers
 from experiments.shared.filling import key_of, value_of
 from experiments.shared.percentiles import MIN_RUN_S
+from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from tests.support.measuring import rss_bytes, summary
 
@@ -230,6 +231,7 @@ def run(groups: Groups, plan: Plan, turns: Sequence[str], namespace: str) -> Fig
         chosen = [step for step in steps if step in plan.steps]
         tallies: dict[str, defaultdict[str, Tally]] = {side: defaultdict(Tally) for side in turns}
         for side in turns if chosen else ():
+            progress.step(f"{side}: {', '.join(chosen)}")
             with ExitStack() as stack:
                 store = Zkv(stack, namespace, KEYS * plan.load.callers) if side == "zkv" else Redis(stack)
                 trial = Trial(stack, store, plan, tallies[side])
@@ -252,6 +254,7 @@ def run(groups: Groups, plan: Plan, turns: Sequence[str], namespace: str) -> Fig
 @click.option("--rate", type=click.IntRange(1), default=200, show_default=True, help="Steady calls per second.")
 @click.option("--callers", type=click.IntRange(1), default=4, show_default=True, help="Threads of the steady client.")
 @click.option("--seconds", type=click.FloatRange(0.1), default=MIN_RUN_S, show_default=True, help="See latency.")
+@announced(115)
 def main(
     part: str,
     size: int,

@@ -38,12 +38,12 @@ from experiments.memory.caches import ExactLru, RandomEviction, zipfian
 from experiments.shared import redis_servers
 from experiments.shared.filling import STEP, fill, key_of, value_of
 from experiments.shared.healing import wait_healthy
+from experiments.shared.progress import announced, progress
 from experiments.shared.record import experiment, record
 from experiments.shared.verdict import conclude
 from tests.support.measuring import median_of, rss_bytes
 from tests.support.processes import Children
 from zkv import Client, LocalCluster
-from zkv.cli.common.live import progress
 from zkv.core.node.entries import pack_entry, size_of_stored
 from zkv.core.node.sizes import ENTRY_BYTES, size_of
 from zkv.launcher.ports import HOST
@@ -295,6 +295,7 @@ def free_bytes() -> int:
 @click.option("--seconds", default=20.0, show_default=True, help="Length of the load for the pauses.")
 @click.option("--seed", default=1, show_default=True)
 @click.option("--quick", is_flag=True, help="Smoke test with small sizes.")
+@announced(160)
 def main(part: str, quick: bool, **options: Any) -> None:
     if quick:
         small = {"keys": 200_000, "runs": 1, "cached_keys": 50_000, "accesses": 100_000, "pause_keys": 250_000}

@@ -32,6 +32,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced
 from zkv import AsyncClient, Client, LocalCluster, OutOfMemory, ZkvError
 from zkv.core.node.storage.ledger import LISTED_KEY_BYTES
 from zkv.runtime.client.admin_link import AdminLink
@@ -177,6 +178,7 @@ def problems(figures: dict[str, Any]) -> Iterator[str]:
 @click.command(help=__doc__)
 @click.option("--quota-mb", type=click.IntRange(min=1), default=4, show_default=True)
 @click.option("--only", type=click.Choice(list(WORKLOADS)), help="Run only this workload.")
+@announced(150)
 def main(quota_mb: int, only: str | None) -> None:
     found = []
     for workload, name, eviction in product([only] if only else WORKLOADS, NAMES, EVICTIONS):

@@ -18,6 +18,7 @@ from pathlib import Path
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced, steps
 from tests.support.attack_trial import run_attack
 from tests.support.attackers import ATTACKERS
 from zkv import LocalCluster
@@ -26,9 +27,10 @@ from zkv import LocalCluster
 @click.command(help=__doc__)
 @click.argument("names", nargs=-1, type=click.Choice(list(ATTACKERS)))
 @click.option("--seconds", default=8.0, show_default=True, help="Length of each attack.")
+@announced(lambda names, seconds: len(names or ATTACKERS) * (1.5 * seconds + 4))
 def main(names: tuple[str, ...], seconds: float) -> None:
     attacks = {}
-    for name in names or ATTACKERS:
+    for name in steps("attack", names or ATTACKERS):
         with LocalCluster(3, 3, secure=True) as cluster:
             measured = attacks[name] = run_attack(cluster, name, seconds, calm_s=seconds / 2)
         took = f"p99 {measured['calm']['p99_ms']:.1f} ms before, {measured['attacked']['p99_ms']:.1f} ms meanwhile"

@@ -6,8 +6,8 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from experiments.shared.progress import progress
 from zkv import Client
-from zkv.cli.common.live import progress
 from zkv.client.plans import Many
 from zkv.client.translate import call_error
 from zkv.core import operations

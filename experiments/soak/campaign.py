@@ -21,6 +21,7 @@ from typing import Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from zkv.bench.chaos.outages import ALL, BASELINE
 from zkv.cli.commands.chaos import format_report, run_chaos_test
@@ -30,12 +31,18 @@ QUOTED: Final = {"killed": "kills", "paused": "pauses", "cut_off": "nodes cut of
 """Word in the names of quotes -> kind of fault."""
 
 
+def expected_s(minutes: float, quick: bool, **_: object) -> float:
+    """Return how long the script takes. The checks follow the faults, and their time grows with the run."""
+    return 1.2 * 60 * (QUICK_MINUTES if quick else minutes) + 20
+
+
 @experiment(__doc__)
 @click.option("--minutes", default=10.0, show_default=True, help="Length of the run.")
 @click.option("--quick", is_flag=True, help="Half a minute.")
 @click.option("--seed", type=int, help="Seed for the faults and the load; random by default.")
 @click.option("--per-s", default=100.0, show_default=True, help="Calls per second; more saturate two cores.")
 @click.option("--secure", is_flag=True, help="Give the clusters a secret.")
+@announced(expected_s, has_own_progress=True)
 def main(minutes: float, quick: bool, seed: int | None, per_s: float, secure: bool) -> None:
     figures = run_chaos_test(QUICK_MINUTES if quick else minutes, seed, per_s, secure=secure)
     click.echo(format_report(figures))

@@ -29,6 +29,7 @@ from typing import Any, Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced
 from tests.support.processes import free_ports
 from zkv import LocalCluster, ZkvError
 
@@ -155,6 +156,7 @@ def _change(
 @click.option("--minutes", default=30.0, show_default=True)
 @click.option("--programs", default=3, show_default=True, help="Concurrent programs.")
 @click.option("--seed", default=1, show_default=True)
+@announced(lambda minutes, **_: 60 * minutes + 20)
 def main(minutes: float, programs: int, seed: int) -> None:
     counts, wrong, slowest_s = live(minutes, programs, random.Random(seed))
     for name, count in sorted(counts.items()):

@@ -24,10 +24,13 @@ from typing import Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced
 from experiments.shared.record import ROOT, experiment, record
 from zkv.sim.checks.rule_coverage import RULE_COUNTERS
 
 QUICK_MINUTES: Final = 0.5
+SEED_S: Final = 2.8
+"""The mean time for each seed, when two cores share the seeds."""
 MIX: Final = (
     *("--standbys", 10, "--limiters", 10, "--dumps", 10, "--disks", 10),
     *("--transactions", 5, "--watched", 10, "--users", 10),
@@ -36,11 +39,19 @@ MIX: Final = (
 )
 
 
+def expected_s(minutes: float, quick: bool, seeds: int | None, **_: object) -> float:
+    """Return how long the script takes."""
+    if seeds:
+        return SEED_S * seeds
+    return 60 * (QUICK_MINUTES if quick else minutes)
+
+
 @experiment(__doc__)
 @click.option("--minutes", default=10.0, show_default=True, help="Length of the run.")
 @click.option("--quick", is_flag=True, help="Half a minute.")
 @click.option("--seeds", type=click.IntRange(min=1), help="Run this many seeds, however long they take.")
 @click.option("--transactions", is_flag=True, help="Run transactions in every seed. This is recorded separately.")
+@announced(expected_s)
 def main(minutes: float, quick: bool, seeds: int | None, transactions: bool) -> None:
     options = ["--seeds", seeds] if seeds else ["--minutes", QUICK_MINUTES if quick else minutes]
     options += ["--transactions", 1] if transactions else MIX

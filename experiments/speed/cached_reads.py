@@ -36,6 +36,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared import redis_servers
+from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from experiments.shared.verdict import conclude
 from experiments.speed.caching import rates, stale_reads, write_delays
@@ -127,6 +128,7 @@ def missed(line: Line, *, quick: bool = False) -> str:
     metavar="PROGRAM",
     help="The Redis server to run.",
 )
+@announced(140)
 def main(parts: Sequence[str], nodes: int, secret: bool, quick: bool, program: str) -> None:
     redis = find_redis(program)
     peers = redis_servers.versions(program) if redis else {}

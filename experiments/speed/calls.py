@@ -39,6 +39,7 @@ import redis.asyncio
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.gateway.processes import password_of
 from experiments.shared import redis_servers
+from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from experiments.shared.turns import Turn, interleave
 from experiments.shared.verdict import conclude
@@ -158,6 +159,7 @@ def missed_targets(name: str, callers: str, per_s: Rates) -> Iterator[str]:
 @click.option(
     "--nodes", type=click.IntRange(min=3), default=3, show_default=True, help="Only runs with 3 are recorded."
 )
+@announced(230)
 def main(calls: Sequence[str], kinds: Sequence[str], rounds: int, secret: bool, nodes: int) -> None:
     if missing := redis_servers.missing():
         raise click.ClickException(f"install {missing}")

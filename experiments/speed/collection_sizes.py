@@ -16,6 +16,7 @@ from typing import Any, Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from experiments.shared.turns import interleave, timed
 from zkv import Client, LocalCluster
@@ -159,6 +160,7 @@ def largest(large: Collections, pid: int, rounds: int) -> None:
 @click.option("--part", "parts", type=click.Choice(["growth", "largest"]), multiple=True)
 @click.option("--rounds", type=click.IntRange(min=1), default=5, show_default=True, help="Turns of each side.")
 @click.option("--items", type=click.IntRange(min=50_000), default=1_000_000, show_default=True, help="The large size.")
+@announced(180)
 def main(parts: tuple[str, ...], rounds: int, items: int) -> None:
     with LocalCluster(1) as cluster, cluster.client(timeout_s=TIMEOUT_S) as kv:
         large = Collections(kv, items)

@@ -35,7 +35,7 @@ rate must be at least 0.7 of that with 128. Under overload, it must be 0.7 of th
 unknown. WATCH and redis-py's lock retry in the client, so they are not judged where Redis misses a target too.
 In one shard, 32 threads must reach 0.35 of Redis's rate with `enqueue`.
 
-The whole run takes about fifteen minutes. A partial run replaces only the results of its workloads and modes.
+A partial run replaces only the results of its workloads and modes.
 
 \b
     python experiments/speed/contention.py
@@ -55,6 +55,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared import redis_servers
+from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from experiments.shared.verdict import conclude
 from experiments.speed.contended import redis_workloads, targets
@@ -186,6 +187,7 @@ POSITIVE: Final = click.FloatRange(min=0, min_open=True)
 @click.option("--pause", "pause_s", type=click.FloatRange(min=0), default=0.5, show_default=True, help="Likewise.")
 @click.option("--redis/--no-redis", "with_redis", default=True, help="Measure Redis too, if it is installed.")
 @click.option("--secret", is_flag=True, help="Give zkv a secret and a WAL, and Redis a log. Do not add --record.")
+@announced(900)
 def main(
     *,
     parts: Sequence[str],

@@ -23,6 +23,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared import etcd_servers
+from experiments.shared.progress import announced, steps
 from experiments.shared.record import experiment, record
 from experiments.shared.turns import interleave, timed
 from experiments.speed.everyday.workloads import ACCOUNTS, ITEMS, SIZE, VALUE, WORKLOADS, key
@@ -40,6 +41,7 @@ DEPLOYMENTS: Final[dict[str, dict[str, Any]]] = {
 
 @experiment(__doc__)
 @click.option("--rounds", type=click.IntRange(min=1), default=15, show_default=True, help="Turns of each side.")
+@announced(60)
 def main(rounds: int) -> None:
     if missing := etcd_servers.missing():
         raise click.ClickException(f"install {missing}")
@@ -55,7 +57,7 @@ def main(rounds: int) -> None:
             "put": {"etcd": timed(lambda number: etcd.put(key(number), VALUE))},
             "two-shards": {"etcd": timed(lambda number: etcd.transfer(*ACCOUNTS[number % SIZE]))},
         }
-        for call in CALLS:
+        for call in steps("call", CALLS):
             turns = {name: timed(partial(WORKLOADS[call].zkv, kv)) for name, kv in clients.items()}
             found[call] = interleave(turns | etcd_turns.get(call, {}), rounds)
             click.echo(f"{call}: {', '.join(f'{side} {median(rates):,.0f}/s' for side, rates in found[call].items())}")

@@ -23,6 +23,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared import redis_servers
+from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from experiments.shared.turns import interleave
 from experiments.speed.calls import THREADS, Stores
@@ -46,6 +47,7 @@ def start_filled(transport: Transport, stack: ExitStack) -> list[BareClient]:
 
 @experiment(__doc__)
 @click.option("--rounds", type=click.IntRange(min=1), default=9, show_default=True, help="Turns of each store.")
+@announced(25)
 def main(rounds: int) -> None:
     if missing := redis_servers.missing():
         raise click.ClickException(f"install {missing}")

@@ -26,6 +26,9 @@ from typing import Any, Final
 
 import click
 
+sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced
+
 ROOT: Final = Path(__file__).resolve().parents[2]
 PREFIXES: Final = [f"room:{number}:" for number in range(1000)]
 BATCH: Final = {f"user:{number}": number for number in range(1000)}
@@ -102,6 +105,7 @@ class Version:
 @click.command(help=__doc__)
 @click.argument("commit")
 @click.option("--rounds", type=click.IntRange(min=1), default=15, show_default=True, help="Turns of each case.")
+@announced(360)
 def main(commit: str, rounds: int) -> None:
     archive = subprocess.run(["git", "-C", str(ROOT), "archive", commit, "zkv"], stdout=subprocess.PIPE, check=False)
     if archive.returncode:

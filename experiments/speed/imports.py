@@ -28,6 +28,7 @@ from typing import Any, Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced
 from experiments.shared.record import ROOT
 from tests.support.processes import Children, free_ports
 
@@ -85,6 +86,7 @@ def cost_of_import(source: str) -> tuple[float, float]:
 @click.command(help=__doc__)
 @click.option("--rows", type=click.IntRange(min=4), default=100_000, show_default=True, help="The smaller size.")
 @click.option("--rounds", type=click.IntRange(min=1), default=3, show_default=True)
+@announced(240)
 def main(rows: int, rounds: int) -> None:
     failed = False
     with ExitStack() as stack:

@@ -24,6 +24,7 @@ from typing import Any, Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import SILENT_VARIABLE, announced, steps
 from experiments.shared.record import RECORD, ROOT
 
 SCRIPTS: Final = {
@@ -62,7 +63,7 @@ def rates_in(line: dict[str, Any]) -> Iterator[tuple[str, float]]:
 def measure(checkout: Path, script: str) -> dict[str, float]:
     """Run a script, and return its rates. Its exit status is of no use, since 0.5 gives 1 for a missed target too."""
     command = [sys.executable, *f"experiments/{script}".split(), RECORD]
-    variables = os.environ | {"PYTHONPATH": str(checkout)}
+    variables = os.environ | {"PYTHONPATH": str(checkout), SILENT_VARIABLE: "1"}
     subprocess.run(command, cwd=checkout, env=variables, stdout=subprocess.DEVNULL, timeout=TIMEOUT_S, check=False)
     if (file := next(checkout.glob("results/*.jsonl"), None)) is None:
         raise click.ClickException(f"{script} has recorded nothing: see its error above")
@@ -80,11 +81,12 @@ def median_and_range(rates: list[float]) -> str:
 @click.argument("later", default="HEAD")
 @click.option("--part", "parts", type=click.Choice(list(SCRIPTS)), multiple=True, help="May be repeated.")
 @click.option("--rounds", type=click.IntRange(min=1), default=3, show_default=True, help="Turns of each commit.")
+@announced(900)
 def main(earlier: str, later: str, parts: tuple[str, ...], rounds: int) -> None:
     with tempfile.TemporaryDirectory(prefix="checkouts-") as top:
         checkouts = [check_out(earlier, Path(top, "earlier")), check_out(later, Path(top, "later"))]
         click.echo(f"{'calls per second':30}{earlier:>26}{later:>26}{'ratio':>8}")
-        for part in parts or SCRIPTS:
+        for part in steps("part", parts or SCRIPTS):
             runs: defaultdict[Path, list[dict[str, float]]] = defaultdict(list)
             for number in range(rounds):
                 for checkout in checkouts[:: -1 if number % 2 else 1]:

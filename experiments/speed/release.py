@@ -28,6 +28,9 @@ from typing import Final
 
 import click
 
+sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced
+
 ROOT: Final = Path(__file__).resolve().parents[2]
 WORKER: Final = Path(__file__).with_name("release_worker.py")
 RESAMPLES: Final = 1000
@@ -107,6 +110,7 @@ def compare_calls(old: Path, rounds: int, clusters: int) -> None:
 @click.option("--rounds", type=click.IntRange(min=1), default=20, show_default=True, help="Turns of single calls.")
 @click.option("--faults", type=click.IntRange(min=0), default=7, show_default=True, help="Failovers; 0 for calls only.")
 @click.option("--clusters", type=click.IntRange(min=1), default=4, show_default=True, help="Pairs of clusters.")
+@announced(240)
 def main(commit: str, rounds: int, faults: int, clusters: int) -> None:
     archive = subprocess.run(["git", "-C", str(ROOT), "archive", commit, "zkv"], stdout=subprocess.PIPE, check=False)
     if archive.returncode:

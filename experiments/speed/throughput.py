@@ -6,9 +6,12 @@ value that it reads is checked. The caller is not concurrent, because a client c
 
 The speed of a machine can drift by more than a replica costs. The clusters therefore exist side by side, and the runs
 are divided into *slices* in which the clusters take turns. The script records the duration of each slice, and the CPU
-time that the client, the nodes, and the nodes of the waiting clusters used. It takes about ten minutes on two cores.
+time that the client, the nodes, and the nodes of the waiting clusters used.
+
+It takes about eleven minutes on two cores, of which the single calls take nine. With --quick it takes about a minute.
 
 \b
+    python experiments/speed/throughput.py --quick
     python experiments/speed/throughput.py
     python experiments/speed/throughput.py --client batched --replicas 3 --runs 1
 """
@@ -20,7 +23,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from itertools import cycle, permutations
+from itertools import cycle, permutations, product
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -28,6 +31,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.filling import key_of, value_of
+from experiments.shared.progress import announced, progress, step
 from experiments.shared.record import experiment, record
 from tests.support.measuring import cpu_s
 from zkv import Client, LocalCluster
@@ -36,6 +40,9 @@ from zkv.runtime.client.admin_link import AdminLink
 BATCH_KEYS: Final = 10_000
 VALUE_BYTES: Final = 16
 WARM_KEYS: Final = 200
+QUICK_SINGLE_OPERATIONS: Final = 10_000
+NODE_S: Final = 0.65
+"""About how long it takes to start and stop a cluster, for each of its nodes."""
 TIMEOUT_S: Final = 30.0
 SETTINGS: Final[dict[str, Any]] = {"heartbeat_ms": 1000, "suspect_ms": 4000, "lease_ms": 6000, "dead_ms": 8000}
 """Ten times the defaults, so that the heartbeats of the waiting clusters take little CPU time from the measured one."""
@@ -50,6 +57,9 @@ class Calls(NamedTuple):
     get: Callable[[Client, Items], list[Any]]
     call_keys: int
     slice_keys: int
+    operation_us: float
+    replica_us: float
+    """For the announced time only: an operation takes about `operation_us`, plus this for each replica."""
 
 
 CLIENTS: Final = {
@@ -58,12 +68,16 @@ CLIENTS: Final = {
         get=lambda kv, items: kv.mget(list(items)),
         call_keys=BATCH_KEYS,
         slice_keys=BATCH_KEYS,
+        operation_us=5,
+        replica_us=1.5,
     ),
     "single": Calls(
         put=lambda kv, items: [kv.put(key, value) for key, value in items.items()],
         get=lambda kv, items: [kv.get(key) for key in items],
         call_keys=1,
         slice_keys=1000,
+        operation_us=330,
+        replica_us=190,
     ),
 }
 
@@ -121,22 +135,53 @@ def turns(keys: int, slice_keys: int, orders: Iterator[Sequence[int]]) -> Iterat
 
 
 def run(
-    calls: Calls, nodes: int, keys: int, orders: Iterator[Sequence[int]], measured: Mapping[int, Measurement]
+    title: str,
+    calls: Calls,
+    nodes: int,
+    keys: int,
+    orders: Iterator[Sequence[int]],
+    measured: Mapping[int, Measurement],
 ) -> None:
     """Make one run on a new cluster for each number of replicas in `measured`, and add its times there."""
     clients: dict[int, Client] = {}
     pids: dict[int, list[int]] = {}
     with ExitStack() as stack:
         for replicas, measurement in measured.items():
+            step(f"{title}: starting {nodes} nodes with --replicas {replicas}")
             cluster = stack.enter_context(LocalCluster(nodes, replicas, **SETTINGS))
             clients[replicas] = stack.enter_context(cluster.client(timeout_s=TIMEOUT_S))
             pids[replicas] = [node["pid"] for node in cluster.status()["nodes"]]
             measurement.groups = count_groups(cluster.manager)
             calls.put(clients[replicas], {f"warm:{number}": b"" for number in range(WARM_KEYS)})  # connect all nodes
-        for replicas, numbers in turns(keys, calls.slice_keys, orders):
+        step(f"{title}: {2 * keys:,} operations on each cluster")
+        slices = list(turns(keys, calls.slice_keys, orders))
+        show = stack.enter_context(progress("measured", "slices"))
+        for done, (replicas, numbers) in enumerate(slices, 1):
             items = {key_of(number): value_of(number, VALUE_BYTES) for number in numbers}
             waiting_pids = [pid for other in pids if other != replicas for pid in pids[other]]
             measured[replicas].add_slice(clients[replicas], calls, items, pids[replicas], waiting_pids)
+            show(done, len(slices))
+
+
+def size_of(client: str, operations: int, runs: int, quick: bool) -> tuple[int, int]:
+    """Return the number of a client's runs, and the number of keys in each."""
+    if client == "batched":
+        return 1 if quick else runs, operations // 2
+    if quick:
+        operations = min(operations, QUICK_SINGLE_OPERATIONS)
+    return 1, operations // 2
+
+
+def expected_s(
+    nodes: int, replicas: tuple[int, ...], clients: tuple[str, ...], operations: int, runs: int, quick: bool
+) -> float:
+    """Return how long the script takes."""
+    total_s = 0.0
+    for client, count in product(clients, set(replicas)):
+        client_runs, keys = size_of(client, operations, runs, quick)
+        operation_us = CLIENTS[client].operation_us + count * CLIENTS[client].replica_us
+        total_s += client_runs * (nodes * NODE_S + 2 * keys * operation_us / 1e6)
+    return total_s
 
 
 @experiment(__doc__)
@@ -147,21 +192,31 @@ def run(
 @click.option(
     "--runs", type=click.IntRange(min=1), default=5, show_default=True, help="Runs of `batched`; `single` has one."
 )
-def main(nodes: int, replicas: tuple[int, ...], clients: tuple[str, ...], operations: int, runs: int) -> None:
+@click.option(
+    "--quick",
+    is_flag=True,
+    help=f"One run of each client, and at most {QUICK_SINGLE_OPERATIONS:,} single calls. Nothing is recorded.",
+)
+@announced(expected_s)
+def main(
+    nodes: int, replicas: tuple[int, ...], clients: tuple[str, ...], operations: int, runs: int, quick: bool
+) -> None:
     if max(replicas) > nodes:
         raise click.UsageError(f"--replicas {max(replicas)} exceeds --nodes {nodes}")
-    keys = operations // 2
-    for client in clients:
+    for position, client in enumerate(clients, 1):
         calls = CLIENTS[client]
-        client_runs = runs if client == "batched" else 1
+        client_runs, keys = size_of(client, operations, runs, quick)
         measured = {count: Measurement() for count in sorted(replicas)}
         orders = cycle(permutations(measured))
-        for _ in range(client_runs):
-            run(calls, nodes, keys, orders, measured)
+        for number in range(1, client_runs + 1):
+            title = f"{client} calls (part {position} of {len(clients)}), run {number} of {client_runs}"
+            run(title, calls, nodes, keys, orders, measured)
         for count, measurement in measured.items():
             figures = measurement.figures(2 * keys * client_runs)
             used = ", ".join(f"{name} {used_us:g}" for name, used_us in figures["cpu_us"].items())
             click.echo(f"{client:8} replicas: {count} {figures['per_s']:9,} operations/s; µs of CPU for each: {used}")
+            if quick:
+                continue
             record(
                 "throughput",
                 key=("client", "replicas"),

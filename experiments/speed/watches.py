@@ -25,6 +25,7 @@ from typing import Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.progress import announced
 from zkv import AsyncClient, Client, LocalCluster
 
 PREFIXES: Final = [f"room:{number}:" for number in range(1000)]
@@ -89,6 +90,7 @@ def together(manager: str) -> bool:
 
 @click.command(help=__doc__)
 @click.option("--nodes", default=3, show_default=True, help="The number of nodes.")
+@announced(15)
 def main(nodes: int) -> None:
     with (
         LocalCluster(nodes=nodes, shards=1024, suspect_ms=10_000, dead_ms=20_000) as cluster,

@@ -28,6 +28,7 @@ import rq
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared import redis_servers
+from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from tests.support.processes import Children
 from zkv import Client, LocalCluster
@@ -136,6 +137,7 @@ def count_cost_of_failures(children: Children, kv: Client, jobs: int) -> None:
 @click.option("--rounds", type=click.IntRange(min=1), default=3, show_default=True, help="Turns of each side.")
 @click.option("--jobs", type=click.IntRange(min=10), default=1000, show_default=True, help="Jobs in a turn.")
 @click.option("--failures", is_flag=True, help="Only count what failing jobs cost zkv.")
+@announced(410)
 def main(rounds: int, jobs: int, failures: bool) -> None:
     if failures:
         with LocalCluster(nodes=1) as cluster, cluster.client() as kv, Children() as children:

@@ -92,5 +92,5 @@ def test_every_results_file_is_written_by_make_bench_or_by_a_long_run() -> None:
 
 def test_every_step_names_an_existing_script() -> None:
     for steps in (*bench.EXPERIMENTS.values(), bench.DOCUMENTS):
-        for command, _ in steps:
-            assert (ROOT / "experiments" / command.split()[0]).is_file()
+        for script in steps:
+            assert (ROOT / "experiments" / script.command.split()[0]).is_file()

@@ -32,7 +32,7 @@ def test_clusters_take_turns_in_changing_order_and_each_gets_every_key():
 @pytest.mark.parametrize("client", CLIENTS)
 def test_run_measures_each_slice_on_a_real_cluster(client):
     measurement = Measurement()
-    run(CLIENTS[client]._replace(slice_keys=10), 1, 30, cycle([[1]]), {1: measurement})
+    run("a run", CLIENTS[client]._replace(slice_keys=10), 1, 30, cycle([[1]]), {1: measurement})
     figures = measurement.figures(60)
     assert len(figures["slices_s"]) == 3
     assert figures["groups"] == 1

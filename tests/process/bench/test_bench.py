@@ -114,8 +114,12 @@ def test_stress_succeeds_while_shard_map_file_changes(tmp_path: Path) -> None:
         str(file),
         "--churn",
     )
-    assert (done.returncode, done.stderr) == (0, "")
-    lines = done.stdout[done.stdout.index("Get requests") :].splitlines()
+    assert done.returncode == 0, done.stderr
+    announcement, *progress = done.stderr.splitlines()
+    assert "about 10 seconds" in announcement
+    assert all(re.match(r"\[\d+:\d\d of about 0:08\] ", line) for line in progress), done.stderr
+    assert set(re.findall(r"step (\d) of 3", done.stderr)) == {"1", "2", "3"}
+    lines = done.stdout.splitlines()
     assert lines[0] == "Get requests: 320/320 succeeded = 100.000000% success rate"
     assert lines[1] == "Set requests: 160/160 succeeded = 100.000000% success rate"
     assert re.fullmatch(r"Correct responses: (\d+)/\1 = 100\.000000%", lines[2])
