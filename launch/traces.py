@@ -2,7 +2,7 @@
 
 `python launch/traces.py [NAME …]` runs the named traces, or all of them. They run one after another in one temporary
 home directory, so each trace resizes the cluster of the one before, and finds its keys. Each expectation is checked and
-printed as a comment. The exit status is 1 if a check fails.
+printed as a comment. The exit status is 1 if a check fails. The expected time and the progress go to standard error.
 """
 
 from __future__ import annotations
@@ -227,6 +227,8 @@ TRACES: dict[str, Callable[[Shell], None]] = {
     "seven-nodes-in-turn": seven_nodes_in_turn,
     "seven-nodes-at-once": seven_nodes_at_once,
 }
+EXPECTED_S = {"one-node": 5, "five-nodes": 15, "three-nodes": 10, "seven-nodes-in-turn": 20, "seven-nodes-at-once": 10}
+"""About how long each trace takes on two idle cores."""
 
 
 def play(shell: Shell, name: str) -> bool:
@@ -250,10 +252,14 @@ def main() -> int:
     for name in names:
         if name not in TRACES:
             parser.error(f"unknown trace {name!r}: choose from {', '.join(TRACES)}")
+    names = names or list(TRACES)
+    print(f"This takes about {sum(EXPECTED_S[name] for name in names)} seconds on two idle cores.", file=sys.stderr)
     with tempfile.TemporaryDirectory(prefix="zkv-trace-") as home, closing(Shell(home)) as shell:
-        for number, name in enumerate(names or TRACES):
+        for number, name in enumerate(names):
             if number:
-                print()
+                print(flush=True)
+            left_s = sum(EXPECTED_S[later] for later in names[number:])
+            print(f"[trace {number + 1} of {len(names)}, about {left_s} seconds left]", file=sys.stderr)
             if not play(shell, name):
                 return 1
     return 0

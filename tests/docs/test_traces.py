@@ -38,13 +38,15 @@ def test_traces_in_one_home_directory_match_golden_output() -> None:
         [sys.executable, str(SCRIPT)],
         env=environment(ZKV_DEAD_MS=str(NO_FAILOVER["dead_ms"])),
         stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
+        capture_output=True,
         text=True,
         timeout=LIMIT_S,
         check=False,
     )
-    assert done.returncode == 0, done.stdout
+    assert done.returncode == 0, done.stdout + done.stderr
+    announcement, *progress = done.stderr.splitlines()
+    assert re.search(r"\d+ seconds", announcement)
+    assert [re.findall(r"(\d) of 5", line) for line in progress] == [["1"], ["2"], ["3"], ["4"], ["5"]]
     golden = HERE / "golden" / "traces.txt"
     if updating():
         golden.write_text(masked(done.stdout))
