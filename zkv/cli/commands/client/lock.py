@@ -11,9 +11,9 @@ import signal
 import subprocess
 import threading
 from collections.abc import Mapping, Sequence
-from types import FrameType, TracebackType
-from typing import TYPE_CHECKING, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, Final, NamedTuple
 
+from zkv.cli.common.child_command import HANDLED_SIGNALS, SignalForwarder, start_child, wait_for_status
 from zkv.cli.common.options import CommandFailure
 from zkv.cli.common.output import echo
 from zkv.client.options import TIMEOUT_LIMIT_S
@@ -25,15 +25,10 @@ if TYPE_CHECKING:
     from zkv.client.recipes.locks import Lock
 
 TOKEN_VARIABLE: Final = "ZKV_LOCK_TOKEN"
-EXIT_NOT_EXECUTABLE: Final = 126
-EXIT_NOT_FOUND: Final = 127
-"""These two statuses follow the shell's convention."""
 RENEWALS_PER_TTL: Final = 3
 """Number of renewals per TTL, which leaves room for two to be slow or fail."""
 RETRIES_PER_TTL: Final = 20
 """Number of attempts per TTL while renewals fail."""
-_FORWARDED: Final = (signal.SIGTERM, signal.SIGHUP)
-_HANDLED: Final = (*_FORWARDED, signal.SIGINT)
 
 
 class LockedRun(NamedTuple):
@@ -53,23 +48,22 @@ def run_locked(kv: Client, lock: Lock, command: Sequence[str], environment: Mapp
     """Run `command` with `environment` added, renewing the held `lock` meanwhile, and then release the lock."""
     token = lock.token
     assert token is not None
-    with _SignalForwarder() as signals:
+    with SignalForwarder() as signals:
         try:
-            child = subprocess.Popen(command, env={**os.environ, **environment, TOKEN_VARIABLE: str(token)})
-        except OSError as error:
+            child = start_child(command, {**os.environ, **environment, TOKEN_VARIABLE: str(token)})
+        except CommandFailure:
             _release(lock)
-            status = EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_NOT_EXECUTABLE
-            raise CommandFailure(f"{command[0]} cannot be run: {error.strerror}", status) from None
+            raise
         signals.forward_to(child)
         renewer = _LockRenewer(kv, lock, child)
         renewer.start()
-        status = child.wait()
+        status = wait_for_status(child)
         renewer.stop()
         # Release even a lock that counts as lost: if it is still ours, the next client need not wait for it to expire.
         released, lost_on_release = _release(lock) if lock.token is not None else (False, "")
     if lost_on_release and not renewer.lost:
         echo(lost_on_release, err=True)
-    return LockedRun(status if status >= 0 else 128 - status, token, renewer.lost or lost_on_release, released)
+    return LockedRun(status, token, renewer.lost or lost_on_release, released)
 
 
 def _release(lock: Lock) -> tuple[bool, str]:
@@ -106,7 +100,8 @@ class _LockRenewer:
         self._kv.timeout_s = self._timeout_s
 
     def _run(self) -> None:
-        signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED)  # signals must wake the main thread, which handles them
+        # Signals must wake the main thread, which handles them.
+        signal.pthread_sigmask(signal.SIG_BLOCK, HANDLED_SIGNALS)
         ttl_s = self._lock.ttl_s
         until_s = now_ms() / 1000 + ttl_s
         pause_s = ttl_s / RENEWALS_PER_TTL
@@ -128,39 +123,3 @@ class _LockRenewer:
                 echo(f"{self.lost}; sending SIGTERM to the command", err=True)
                 self._child.terminate()
                 return
-
-
-class _SignalForwarder:
-    """A context manager that forwards SIGTERM and SIGHUP to the child, so that this process can wait for it to exit.
-
-    SIGINT (Ctrl-C) is caught but not forwarded, because the terminal also sends it to the child.
-    """
-
-    def __init__(self) -> None:
-        self._child: subprocess.Popen[bytes] | None = None
-        self._pending: list[int] = []
-
-    def forward_to(self, child: subprocess.Popen[bytes]) -> None:
-        """Start forwarding to `child`, beginning with the signals that arrived before it was started."""
-        self._child = child
-        for number in self._pending:
-            child.send_signal(number)
-
-    def _on_signal(self, number: int, _: FrameType | None) -> None:
-        if self._child is None:
-            self._pending.append(number)
-        elif number in _FORWARDED:
-            self._child.send_signal(number)
-
-    def __enter__(self) -> Self:
-        self._previous_handlers = {number: signal.getsignal(number) for number in _HANDLED}
-        for number, handler in self._previous_handlers.items():
-            if handler is not signal.SIG_IGN:  # ignored signals (nohup) stay ignored
-                signal.signal(number, self._on_signal)
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        for number, handler in self._previous_handlers.items():
-            signal.signal(number, handler)
