@@ -161,6 +161,7 @@ zkv admin namespace set shop --quota 1MiB --eviction lru --json
 zkv admin namespace set shop --quota 1 --json
 zkv admin namespace list --json
 zkv launch upgrade --json
+zkv scratch --detach
 zkv status
 """
 COMMANDS_WITH_SECRET = """

@@ -8,6 +8,7 @@
     launch      zkv-launch: start, control and stop the processes of a cluster
     manager     zkv-manager: run the manager
     node        zkv-node: run a storage node
+    scratch     zkv scratch: run a shell or a command with a temporary cluster
     web         zkv-web: serve the web page and Prometheus metrics
     worker      zkv worker: call a function with each job of a queue
     commands/   the subcommands, by subject

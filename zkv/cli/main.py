@@ -24,6 +24,7 @@ Examples:
   zkv put greeting hello
   zkv get greeting
   zkv stop
+  zkv scratch              try commands on a temporary cluster
 
 Run `zkv COMMAND --help` for the options, examples and exit statuses of a command. The options that
 select a cluster (--manager, --namespace, --secret), --timeout and --json can come before or after it.
@@ -33,6 +34,7 @@ _CLUSTER_COMMANDS: Final = {
     "start": "Start a cluster.",
     "status": "Print the cluster's health and its nodes.",
     "stop": "Stop the cluster.",
+    "scratch": "Open a shell, or run a command, with a temporary cluster.",
 }
 _PROGRAMS: Final = {
     "launch": "Control the processes: add, kill, restart, upgrade, ...",
@@ -68,7 +70,7 @@ class _AllCommands(CommandGroup):
         return [*_CLUSTER_COMMANDS, *_subcommands("client"), *_PROGRAMS, *self.commands]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name in _PROGRAMS:
+        if cmd_name in _PROGRAMS or cmd_name == "scratch":
             return _program(cmd_name)
         if cmd_name in self.commands:
             return self.commands[cmd_name]
@@ -123,7 +125,7 @@ class _AllCommands(CommandGroup):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Run a cluster"):
-            formatter.write_dl(list(_CLUSTER_COMMANDS.items()), col_spacing=6)
+            formatter.write_dl(list(_CLUSTER_COMMANDS.items()), col_spacing=5)
         with formatter.section("Read and write keys"):
             formatter.write_text(", ".join(_subcommands("client")))
         with formatter.section("More"):

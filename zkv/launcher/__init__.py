@@ -23,6 +23,7 @@ ports              reserves the manager's port
 fixed_ports        the ports that are fixed for a firewall
 detached           runs a launcher in a process of its own
 local_cluster      `LocalCluster`, the Python interface to a detached launcher
+scratch            the temporary directory of `zkv scratch`, and its removal
 upgrade            rolling upgrade of a running cluster
 control/           the control socket, and requests to the manager
 files/             the run directory and the data directory

@@ -26,6 +26,9 @@ zkv-launch:
     upgrade          upgrade
     env              env
 
+zkv scratch:
+    scratch_shell    its environment and its shell
+
 zkv-bench:
     chaos            campaign
 """
