@@ -552,19 +552,21 @@ def headline() -> str:
 
     caption = (
         f"In these {link('everyday calls', 'everyday-calls')}, both stores log each write and wait for three copies. "
-        "Redis is called through redis-py. There is one caller, or 100 asyncio tasks in the last column. A ratio above "
-        "1 means that zkv is faster."
+        "Redis is called through redis-py. The last two columns divide the rate of zkv by that of Redis, so zkv is "
+        "faster where the figure is above 1. It gains with many asyncio tasks, whose calls its client sends together."
     )
-    head = ["calls per second", "zkv", "Redis", "ratio", f"ratio with {CALLERS['tasks']}"]
+    head = ["call", "zkv, per second", "Redis, per second", *(f"zkv / Redis, {CALLERS[k]}" for k in ("one", "tasks"))]
     rates = table(head, (call_row(call, ("one", "tasks")) for call in HEADLINE_CALLS))
-    cached, _, redis, redis_cached = CACHE_SIDES
+    cached, _, redis, _ = CACHE_SIDES
     reads, mixed = (cached_lines("rates", callers=1, mix=mix)[-1]["per_s"] for mix in ("reads", "reads-95"))
     crash, stop = (number(lines_of("failover", part="trials", fault=fault)[-1]["p50_ms"]) for fault in list(FAULTS)[:2])
     items = (
-        f"{link('Cached reads', 'cached-reads')} are {relative(reads, cached, redis)} times as fast as redis-py, and "
-        f"{relative(reads, cached, redis_cached)} times as fast as its client-side cache. With 5 % writes, these "
-        f"ratios fall to {relative(mixed, cached, redis)} and {relative(mixed, cached, redis_cached)}.",
-        f"A {link('failover', 'failover')} takes {crash} ms after a crash, and {stop} ms if a node stops responding.",
+        f"With {link('cached reads', 'cached-reads')}, a client answers from its own memory, and never with an old "
+        f"value. One caller then reads {number(median(reads[cached]))} keys per second, which is "
+        f"{relative(reads, cached, redis)} times as many as with redis-py. This suits only keys that rarely change: if "
+        f"5 % of the calls write to them, it makes {number(median(mixed[cached]))} calls per second.",
+        f"In a {link('failover', 'failover')}, writes to the failed node's keys pause for {crash} ms after a crash, "
+        f"and for {stop} ms if the node stops responding.",
     )
     return f"\n{paragraph(caption)}\n\n{rates}\n\n{bullets(items)}\n"
 
