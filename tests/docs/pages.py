@@ -12,8 +12,9 @@ A block is run according to its tag:
 A block that begins with `# NAME.py` or another file name is saved for the commands below it. Mark a block that cannot
 run with `<!-- not run: reason -->`.
 
-A page that starts a cluster begins and ends with the tutorial's lines for a scratch cluster. `reader.py` checks that it
-leaves the reader's own cluster, directory and variables alone.
+A page that needs a cluster begins with `zkv scratch`, and its later blocks run in the shell that this opens. That
+command must end its block: if a reader pastes the block, the outer shell would run the rest, on the reader's own
+cluster. `reader.py` checks that a page leaves that cluster, and the reader's directory and variables, alone.
 
 As a program, `python pages.py PAGE [LINE]` runs the `pycon` blocks of a page as one session, or the `python` block at
 that line; tracebacks name the page and its lines.

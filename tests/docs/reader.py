@@ -54,12 +54,14 @@ class Reader:
             exported = _exported(shell)
             saved = {Path(page).name, *(block.file for block in blocks), *(file.name for file in start.iterdir())}
             wrong = [*played(path, blocks, shell)]
+            if not wrong:  # the shell has ended if a command hung
+                shell.leave_scratch_shells()
             traces = {
                 "changes the reader's cluster": {file for file, _ in stored ^ self._stored()},
                 "connects to the reader's ports": set(connections.read_text().split()),
                 "leaves files": {file.name for file in start.iterdir()} - saved,
             }
-            if not wrong:  # the shell has ended if a command hung
+            if not wrong:
                 traces["leaves variables"] = _exported(shell) - exported
                 printed, status = shell.run("kill $own_job && ! wait $own_job")
                 traces["kills the reader's job"] = {printed} if status else set()

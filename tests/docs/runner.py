@@ -29,6 +29,7 @@ LIMIT_S: Final = 60.0
 SETTLES_S: Final = 15.0
 LOOKS: Final = re.compile(r"zkv(?:[- ]admin)? (?:status|map|events|advise)\b")
 """These commands show a state that the cluster may reach only after a while. They are repeated for up to SETTLES_S."""
+OPENS_SHELL: Final = re.compile(r"zkv scratch(?!.* -- )")
 SITECUSTOMIZE: Final = f"""
 import sys
 from functools import partialmethod
@@ -70,13 +71,33 @@ class Shell:
             bufsize=0,
             start_new_session=True,
         )
-        # A page leaves its scratch directory behind, whereas a file that is left in TMPDIR fails the test.
+        self._depth = 0
+        """The number of shells that `zkv scratch` has opened, each inside the last. They share one standard input."""
+        # A page of a release leaves its directory behind, whereas a file that is left in TMPDIR fails the test.
         self.run(f'mktemp() {{ TMPDIR={shlex.quote(str(self._scratch))} command mktemp "$@"; }}')
 
     def run(self, command: str) -> tuple[str, int]:
         """Run a command; returns what it prints, and its exit status."""
+        if OPENS_SHELL.match(command):
+            printed, status = self._type(f"{command}\n")
+            if status == 0:
+                self._depth += 1
+            return printed, status
+        if command == "exit":
+            assert self._depth, "this would close the reader's terminal"
+            self._depth -= 1
+            return self._type("exit\n")
+        return self._type(f"eval {shlex.quote(command)} < /dev/null;")
+
+    def leave_scratch_shells(self) -> None:
+        """Return to the reader's own shell."""
+        while self._depth:
+            self.run("exit")
+
+    def _type(self, command: str) -> tuple[str, int]:
+        """Send a command with its terminator. The shell that reads the next command prints the status."""
         assert self._bash.stdin is not None
-        self._bash.stdin.write(f"eval {shlex.quote(command)} < /dev/null; printf '\\0%d\\0' $?\n".encode())
+        self._bash.stdin.write(f"{command} printf '\\0%d\\0' $?\n".encode())
         deadline = time.monotonic() + LIMIT_S
         printed = b""
         while not (end := re.search(rb"\0(\d+)\0$", printed)):

@@ -15,7 +15,7 @@ import pytest
 from tests.docs import runner
 from tests.docs.pages import ROOT, blocks_of
 from tests.docs.reader import Reader
-from tests.docs.runner import Shell, played
+from tests.docs.runner import OPENS_SHELL, Shell, played
 from tests.process.support import own_network
 
 PAGES: Final = [
@@ -72,6 +72,15 @@ def test_no_code_is_left_out(page: str) -> None:
     commands += [f"{module}.py" for module in re.findall(r"(?:--settings|from) (\w+)", " ".join(commands))]
     files = [block.file for block in blocks if block.kind == "python" and block.file]
     assert not [file for file in files if not any(file in command for command in commands)], "no command runs this"
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_command_that_opens_or_ends_a_shell_ends_its_block(page: str) -> None:
+    """If a reader pastes a whole block, the shell that receives it runs all of its commands."""
+    for block in blocks_of(page):
+        for line, command, _ in [*block.commands][:-1]:
+            assert not OPENS_SHELL.match(command), f"{page}:{line}"
+            assert command != "exit", f"{page}:{line}"
 
 
 @pytest.fixture(scope="session")

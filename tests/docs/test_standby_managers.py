@@ -19,7 +19,7 @@ def test_a_standby_takes_over_as_the_page_shows(tmp_path):
     if not own_network():
         pytest.skip("the page uses fixed ports, so it needs a network namespace")
     blocks = [block for block in blocks_of(PAGE) if "test_standby_managers.py" in (block.not_run or "")]
-    assert len(blocks) == 2
+    assert len(blocks) == 3
     with closing(Shell(ROOT, tmp_path / "page")) as shell:
         wrong = [*played(PAGE, blocks, shell)]
     assert not wrong, "\n".join(wrong)
