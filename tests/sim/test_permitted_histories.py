@@ -9,15 +9,18 @@ import pytest
 from tests.support.hosts import on_host
 from zkv.checkers.violations import Violation
 from zkv.core import operations
+from zkv.core.node.replication.backfill import Backfills
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Shard, shard_of
 from zkv.errors import TimedOut
+from zkv.sim.checks import liveness
 from zkv.sim.checks.lease_safety import LeaseChecker
 from zkv.sim.cluster import SimCluster
 from zkv.sim.composition import compose
 from zkv.sim.disk import SimDisk
 from zkv.sim.processes import MANAGER_PID, ClientProcess
 from zkv.sim.recipes.part import RecipePart
+from zkv.sim.run import SimRun
 from zkv.sim.variants.disk_run import DiskCluster
 from zkv.sim.variants.standby_run import StandbyCluster
 
@@ -37,6 +40,13 @@ def call(sim, op, value=None):
     until(sim, lambda: not client.alive)
     assert operation.outcome == "ok"
     return operation.value
+
+
+def healed_run(settings):
+    """Return a run without clients and faults, whose cluster has these settings."""
+    run = SimRun(1)
+    run.sim = SimCluster(1, settings)
+    return run
 
 
 @pytest.mark.parametrize(("is_forgotten", "value"), [(True, "old"), (False, None)])
@@ -145,3 +155,21 @@ def test_heir_may_stop_while_the_state_store_saves_its_handover():
     for name in list(sim.nodes):
         sim.start_node(name)
     assert call(sim, operations.GET) == "old"
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("rate_share", "is_in_time"), [(1.0, True), (0.7, False)])
+def test_repair_and_drain_of_one_shard_may_take_two_copies_at_the_rate_limit(monkeypatch, rate_share, is_in_time):
+    monkeypatch.setattr(liveness, "HEAL_MS", 1500.0)
+    monkeypatch.setattr(Backfills, "_rate", lambda self: rate_share * self.state.settings.fill_bytes_per_s / 1000)
+    run = healed_run(ClusterSettings(nodes=5, replicas=3, shards=1, scatter_width=4, fill_bytes_per_s=65536))
+    sim = run.sim
+    for number in range(30):
+        call(sim, operations.PUT, f"{number:10000}")
+    _, crashed, drained = (sim.by_boot[boot].name for boot in sim.map.shards[0].replicas)
+    sim.send_admin("drain", name=drained, force=False)
+    until(sim, lambda: sim.map.shards[0].learners)
+    sim.crash_node(crashed)
+    until(sim, lambda: len(sim.map.shards[0].replicas) == 2)
+    assert len(sim.map.shards[0].learners) == 1
+    assert liveness.Liveness(run)._wait_for_replicas() == is_in_time

@@ -245,15 +245,18 @@ class Liveness:
         """Return how long the primaries need to backfill the watch history at their rate limit.
 
         The history has a log's whole value for each append, so it can reach megabytes. Other data is negligible.
+        A replica on a draining node needs a copy too, which may begin only when the missing replicas have been made.
         """
         sim = self.sim
+        draining = {boot for boot, member in sim.map.members.items() if member.draining}
         total_bytes = 0
         for shard, entry in enumerate(sim.map.shards):
             if entry.replicas:
                 primary = sim.by_boot[entry.primary]
                 if primary.alive:
                     exported = primary.core.state.storage.history.export([shard])
-                    copies = max(len(entry.learners), sim.settings.replicas - len(entry.replicas))
+                    staying = set(entry.replicas) - draining
+                    copies = max(len(entry.learners), sim.settings.replicas - len(staying))
                     total_bytes += copies * sum(size_of(event.value) for rows, _ in exported for _, event in rows)
         return 1000 * total_bytes / sim.settings.fill_bytes_per_s
 
