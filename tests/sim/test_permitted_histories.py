@@ -9,9 +9,11 @@ import pytest
 from tests.support.hosts import on_host
 from zkv.checkers.violations import Violation
 from zkv.core import operations
+from zkv.core.manager.membership import roster
+from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.node.replication.backfill import Backfills
 from zkv.core.settings import ClusterSettings
-from zkv.core.shardmap import Shard, shard_of
+from zkv.core.shardmap import DOWN, Shard, shard_of
 from zkv.errors import TimedOut
 from zkv.sim.checks import liveness
 from zkv.sim.checks.lease_safety import LeaseChecker
@@ -173,3 +175,32 @@ def test_repair_and_drain_of_one_shard_may_take_two_copies_at_the_rate_limit(mon
     until(sim, lambda: len(sim.map.shards[0].replicas) == 2)
     assert len(sim.map.shards[0].learners) == 1
     assert liveness.Liveness(run)._wait_for_replicas() == is_in_time
+
+
+@pytest.fixture
+def without_time():
+    """Return a run whose only living node has never learned cluster time, and whose manager has restarted."""
+    run = healed_run(ClusterSettings(nodes=2, replicas=2, shards=1))
+    sim = run.sim
+    sim.supervised = False
+    sim.network.slow[MANAGER_PID, sim.nodes["server1"].pid] = 150.0
+    until(sim, lambda: sim.nodes["server2"].knows_time and sim.nodes["server1"].core.map.version)
+    sim.crash_manager()
+    sim.network.heal()
+    sim.network.partition((MANAGER_PID, sim.nodes["server2"].pid), hold=False)  # no probe proves its death
+    sim.crash_node("server2")
+    sim.start_manager()
+    until(sim, lambda: sim.map.members[sim.nodes["server2"].boot].state == DOWN)
+    return run
+
+
+def test_operator_ends_the_wait_for_a_crashed_member_that_alone_knew_the_time(without_time):
+    sim = without_time.sim
+    sim.run(sim.clock.now_ms + 1.5 * NO_MEMBERS_WAIT_MS)
+    assert not sim.nodes["server1"].knows_time
+    assert without_time.wait(lambda: sim.nodes["server1"].knows_time, 3000.0)
+
+
+def test_wait_for_a_member_that_alone_knew_the_time_ends_when_it_is_forgotten(without_time, monkeypatch):
+    monkeypatch.setattr(roster, "FORGET_DOWN_MS", 2000.0)
+    until(without_time.sim, lambda: without_time.sim.nodes["server1"].knows_time)

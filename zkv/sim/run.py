@@ -21,7 +21,7 @@ from zkv.core.client.fast_path import MAX_FAST_VALUE_BYTES
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.protocol.wire import SMALL_BYTES
 from zkv.core.settings import ClusterSettings
-from zkv.core.shardmap import DEAD, shard_of
+from zkv.core.shardmap import DEAD, DOWN, shard_of
 from zkv.core.transport.direct import DIRECT_BYTES
 from zkv.sim.bandwidth import ThrottledNetwork
 from zkv.sim.checks.liveness import RECOVERY_MS, Liveness
@@ -553,11 +553,27 @@ class SimRun:
         """Act as the operator: declare crashed members dead if a restarted manager is stuck without proof of that."""
         sim = self.sim
         manager = self.sim.manager
-        if manager.alive and manager.core.recovery.is_stuck:
-            members = manager.core.roster.members.values()
-            gone = [member.boot for member in members if member.state != DEAD and self._may_declare_dead(member.boot)]
-            if gone:
-                sim.send_admin("declare-dead", boots=gone)
+        if not manager.alive:
+            return
+        members = manager.core.roster.members.values()
+        if manager.core.recovery.is_stuck:
+            awaited = [member.boot for member in members if member.state != DEAD]
+        elif self._has_lost_time():
+            awaited = [member.boot for member in members if member.state == DOWN]
+        else:
+            return
+        gone = [boot for boot in awaited if self._may_declare_dead(boot)]
+        if gone:
+            sim.send_admin("declare-dead", boots=gone)
+
+    def _has_lost_time(self) -> bool:
+        """Return whether the manager must wait for its silent members, which alone may know the time (SAFETY 28)."""
+        sim = self.sim
+        if sim.has_drives:
+            return False  # that wait must end by itself
+        if sim.manager.knows_time or not sim.manager.core.recovery.is_done:
+            return False
+        return not any(node.alive and node.knows_time for node in sim.nodes.values())
 
     def _may_declare_dead(self, boot: int) -> bool:
         return not self.sim.by_boot[boot].alive if self.declarable_boots is None else boot in self.declarable_boots
