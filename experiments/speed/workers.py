@@ -28,7 +28,7 @@ import rq
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared import redis_servers
-from experiments.shared.progress import announced
+from experiments.shared.progress import announced, step
 from experiments.shared.record import experiment, record
 from tests.support.processes import Children
 from zkv import Client, LocalCluster
@@ -157,7 +157,10 @@ def main(rounds: int, jobs: int, failures: bool) -> None:
             "zkv, 100 async tasks": partial(zkv_turn, children, kv, "awaiting --concurrency 100", 5 * jobs),
         }
         for has_reader, has_failures in ((False, False), (True, False), (False, True)):
-            runs = [{name: turn(has_reader, has_failures) for name, turn in sides.items()} for _ in range(rounds)]
+            runs = []
+            for number in range(1, rounds + 1):
+                step(f"{has_reader=}, {has_failures=}: round {number} of {rounds}")
+                runs.append({name: turn(has_reader, has_failures) for name, turn in sides.items()})
             per_s = {name: round(statistics.median(run[name] for run in runs)) for name in sides}
             click.echo(f"jobs per second, {has_reader=}, {has_failures=}: {per_s}")
             record(

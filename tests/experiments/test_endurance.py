@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -26,5 +27,6 @@ def test_careless_application_neither_hangs_nor_leaks() -> None:
         timeout=10 * WAIT_S,
         check=False,
     )
-    assert (done.returncode, done.stderr) == (0, "")
+    errors = [line for line in done.stderr.splitlines() if not re.match(r"This takes |\[\d+:\d\d of ", line)]
+    assert (done.returncode, errors) == (0, [])
     assert "clusters started" in done.stdout
