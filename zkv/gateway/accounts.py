@@ -14,6 +14,7 @@ from zkv import AsyncClient, SecretText
 from zkv.client import for_gateway
 from zkv.client.for_gateway import HoldingClient, is_silent
 from zkv.codecs import Codec
+from zkv.core.client.pending_peers import Denial
 from zkv.core.shares import share_of
 from zkv.errors import AccessDenied, SettingError, TimedOut, Unavailable, ZkvError
 from zkv.gateway import limits
@@ -22,7 +23,9 @@ from zkv.gateway.failures import is_rejected_secret
 from zkv.gateway.monitoring.traffic import Traffic
 from zkv.gateway.monitoring.usage import UsageReader
 from zkv.gateway.resp.replies import CommandError
+from zkv.runtime.client.discovery import find_location
 from zkv.runtime.clock import now_s
+from zkv.runtime.transport.diagnose import diagnose
 from zkv.runtime.transport.secret import CLIENT, MEMBER, read_secrets
 from zkv.values.opaque import KEEPING_OPAQUE
 
@@ -37,6 +40,15 @@ def namespace_of(base: str, number: int) -> str:
 def _client_keys(secret: SecretText) -> set[bytes]:
     """Return the public keys with which a credential connects, or none if it is the member secret."""
     return {part.connector_keys(CLIENT).own.public for part in read_secrets(secret) if part.role != MEMBER}
+
+
+async def _demands_secret(manager: str | None) -> bool:
+    """Return whether the greeting of a manager shows that it has a secret. False means that it is not known.
+
+    This attempts no handshake, which the manager would count and log as a rejected connection.
+    """
+    diagnosis = await asyncio.to_thread(diagnose, find_location(manager).managers, None)
+    return isinstance(diagnosis.why, Denial)
 
 
 async def _reach_any_node(client: AsyncClient) -> None:
@@ -173,9 +185,7 @@ class Accounts:
         """Set `has_secret`, which never changes once it is True. Raises ZkvError if the cluster cannot be reached."""
         if self.has_secret:
             return
-        try:
-            await self._contact_manager("")
-        except AccessDenied:
+        if await self._is_secret_needed():
             self.has_secret = True
             anonymous = self.anonymous
             if anonymous is not None:
@@ -183,6 +193,15 @@ class Accounts:
                 self._withdraw(anonymous)
         else:
             self.has_secret = bool(self.has_secret)
+
+    async def _is_secret_needed(self) -> bool:
+        if self.has_secret is None and await _demands_secret(self._manager):
+            return True
+        try:
+            await self._contact_manager("")
+        except AccessDenied:
+            return True
+        return False
 
     async def log_in(self, user: bytes, password: bytes) -> Account:
         """Return the account for a credential. Raises CommandError, or ZkvError if the cluster cannot check it."""

@@ -12,7 +12,9 @@ from tests.support.processes import free_ports
 from zkv import LocalCluster
 from zkv.errors import SettingError, Unavailable
 from zkv.gateway import limits
+from zkv.gateway.accounts import Accounts
 from zkv.gateway.server import Gateway
+from zkv.runtime.transport import diagnose
 
 pytestmark = pytest.mark.process
 PONG = Typed("+", b"PONG")
@@ -92,6 +94,17 @@ def test_gateway_beside_a_frozen_manager_keeps_the_database_and_demands_the_pass
         eventually(lambda: user("auth", password) == OK, "the password is accepted")
         eventually(lambda: user("set", "job", 1) == OK, "the write succeeds")
         assert user.pipeline([["select", 0], ["exists", "job"], ["select", 3], ["exists", "job"]]) == [OK, 0, OK, 1]
+
+
+def test_gateway_learns_of_the_secret_without_a_connection_that_is_rejected(cluster, monkeypatch):
+    async def connect(accounts, secret):
+        raise AssertionError("the manager would count this connection as rejected")
+
+    monkeypatch.setattr(Accounts, "_contact_manager", connect)
+    monkeypatch.setattr(diagnose, "GREETING_S", 20.0)
+    with gateway_in_thread(cluster.manager) as gateway:
+        eventually(gateway.discovery.done, "the gateway has reached the cluster")
+        assert gateway.accounts.has_secret
 
 
 def test_held_login_continues_when_a_cluster_with_a_secret_starts(clients, tmp_path):

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from typing import Final
 
 from zkv.client import async_client, cached_reads
+from zkv.gateway import accounts
 from zkv.gateway.monitoring.reporter import Reporter
 from zkv.runtime import clock, timers
 from zkv.sim.hosts.host import Host
@@ -42,6 +43,11 @@ def _time_ns() -> int:
     return int(10**6 * (1000 * time.time() if Host.current is None else WALL_MS + Host.current.sim.clock.now_ms))
 
 
+async def _demands_no_secret(manager: str | None) -> bool:
+    """Take the place of the probe of the manager's port, which needs a thread and a socket."""
+    return False
+
+
 async def _report_nothing(reporter: Reporter) -> None:
     """Take the place of the reports to the manager, which need a thread."""
 
@@ -63,6 +69,7 @@ def simulated(seed: int, hosts: list[Host]) -> Iterator[Patch]:
         patch.set(time, "time_ns", _time_ns)
         patch.set(timers, "is_time_replaced", lambda: False)
         patch.set(async_client, "AsyncConnection", HostConnection)
+        patch.set(accounts, "_demands_secret", _demands_no_secret)
         patch.set(Reporter, "_report_regularly", _report_nothing)
         patch.set(Reporter, "close", _report_nothing)
         patch.set(logging.getLogger("zkv"), "handlers", [_HostLog(logging.WARNING)])
