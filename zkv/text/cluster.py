@@ -442,12 +442,16 @@ def map_json(map: ShardMap) -> dict[str, Any]:
     return {"cluster": f"{map.cluster:016x}", "map_version": map.version, "shards": shards}
 
 
-def map_text(map: ShardMap) -> str:
-    """Format the output of `zkv-admin map`. Consecutive shards with the same replicas and epoch share a line."""
+def map_text(map: ShardMap, status: Mapping[str, Any] | None = None) -> str:
+    """Format the output of `zkv-admin map`. Consecutive shards with the same replicas and epoch share a line.
+
+    The map alone does not tell a node that was stopped from one that has failed, but the `status` does.
+    """
+    states = _shown_states(status)
     lines = [f"map version {short_version(map.version)}, {counted(len(map.shards), 'shard')}"]
     rows: list[tuple[str, int, str]] = []
     first = 0
-    described = [(shard.epoch, _replica_names(map, number)) for number, shard in enumerate(map.shards)]
+    described = [(shard.epoch, _replica_names(map, number, states)) for number, shard in enumerate(map.shards)]
     for number, row in enumerate(described):
         if number + 1 == len(described) or described[number + 1] != row:
             rows.append((_span(first, number), *row))
@@ -457,21 +461,30 @@ def map_text(map: ShardMap) -> str:
     return "\n".join(lines)
 
 
-def _replica_names(map: ShardMap, number: int) -> str:
+def _shown_states(status: Mapping[str, Any] | None) -> dict[int, str]:
+    """Return the state that `zkv status` shows for each member that is not up, by boot id."""
+    if status is None:
+        return {}
+    return {int(node["boot"], 16): shown_state(node, status) for node in status["nodes"] if node["state"] != "up"}
+
+
+def _replica_names(map: ShardMap, number: int, states: Mapping[int, str]) -> str:
     shard = map.shards[number]
-    names = [_name_with_state(map, boot) for boot in shard.replicas]
+    names = [_name_with_state(map, boot, states) for boot in shard.replicas]
     if shard.withheld:
         return f"none (withheld; data kept on {', '.join(names)})"
     return ", ".join([*names, *(f"{map.name_of(boot)} (backfilling)" for boot in shard.learners)])
 
 
-def _name_with_state(map: ShardMap, boot: int) -> str:
+def _name_with_state(map: ShardMap, boot: int, states: Mapping[int, str]) -> str:
     """Return a member's name, followed by its state unless it is up."""
     from zkv.core.shardmap import DEAD, STATE_NAMES, UP
 
     member = map.members.get(boot)
     state = member.state if member else DEAD
-    return map.name_of(boot) if state == UP else f"{map.name_of(boot)} ({STATE_NAMES[state]})"
+    if state == UP:
+        return map.name_of(boot)
+    return f"{map.name_of(boot)} ({states.get(boot, STATE_NAMES[state])})"
 
 
 def lost_shards(map: ShardMap, starting: Sequence[str] = ()) -> list[int]:
@@ -516,11 +529,12 @@ def declare_dead_text(map: ShardMap, members: Sequence[Member]) -> str:
     return "\n".join([what, *lines])
 
 
-def loss_text(map: ShardMap, shards: Sequence[int]) -> str:
-    """Describe the data that is lost if these shards are reset."""
+def loss_text(map: ShardMap, shards: Sequence[int], status: Mapping[str, Any] | None = None) -> str:
+    """Describe the data that is lost if these shards are reset. `status` is as for `map_text`."""
+    states = _shown_states(status)
     by_replicas: dict[str, list[int]] = {}
     for number in shards:
-        by_replicas.setdefault(_replica_names(map, number), []).append(number)
+        by_replicas.setdefault(_replica_names(map, number, states), []).append(number)
     lines = [f"  {spans(numbers)}: held by {names}" for names, numbers in by_replicas.items()]
     part = 100 * len(shards) / len(map.shards)
     what = f"All keys of {counted(len(shards), 'shard')} ({part:.3g} % of all keys) will be lost permanently:"

@@ -64,6 +64,7 @@ def test_each_secret_role_grants_only_its_access(tmp_path: Path) -> None:
             assert dump(view, io.BytesIO()).keys == 1
             with pickle.loads(pickle.dumps(view)) as copy:
                 assert copy.exists("key")
+            assert run("admin", "map", "--manager", cluster.manager, "--secret", reader).returncode == 0
             done = run("admin", "drain", "server1", "--manager", cluster.manager, "--secret", writer)
             assert done.returncode == 77
             check_wording(done.stderr)

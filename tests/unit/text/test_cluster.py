@@ -204,6 +204,12 @@ def test_map_marks_learners_failed_nodes_and_withheld_shards() -> None:
     }
 
 
+def test_map_shows_a_stopped_node_as_the_status_does() -> None:
+    found = status(*TWO, node("server3", 0, 2, state="down"), node("server4", 2, 1, state="dead", absence="stopped"))
+    assert map_text(MAP, found) == map_text(MAP).replace("server4 (dead)", "server4 (stopped)")
+    assert "server4 (stopped)" in loss_text(MAP, [4], found)
+
+
 def test_loss_text_lists_lost_shards_and_their_replicas() -> None:
     assert lost_shards(MAP) == [4, 6]
     check_golden(GOLDEN / "reset-shards.txt", loss_text(MAP, [4, 6]))

@@ -158,7 +158,7 @@ def reset_shards(
         if served:
             raise UsageError(f"shard {served[0]} is not lost{wait}")
         if not json_:
-            echo(loss_text(current, numbers))
+            echo(loss_text(current, numbers, status))
             if any(not set(copy["shards"]).isdisjoint(numbers) for copy in status.get("stale_copies", ())):
                 echo(f"Running nodes have older copies, which are lost too. To use those instead, run {ADOPT_COMMAND}.")
         if not yes and (json_ or not sys.stdin.isatty()):

@@ -257,11 +257,14 @@ Examples:
 @admin_options
 def map_(manager: str | None, timeout: float, json_: bool) -> None:
     """Print the replicas of each shard, primary first."""
-    with open_admin_link(manager, timeout) as link:
-        current = link.map()
+    from zkv.runtime.transport.secret import MEMBER
     from zkv.text.cluster import map_json, map_text
 
-    echo(as_json(map_json(current)) if json_ else map_text(current))
+    with open_admin_link(manager, timeout) as link:
+        current = link.map()
+        may_read_status = all(secret.role == MEMBER for secret in link.secrets)  # a client may read only the map
+        found = link.status() if may_read_status and not json_ else None
+    echo(as_json(map_json(current)) if json_ else map_text(current, found))
 
 
 @click.command(
