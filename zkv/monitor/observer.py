@@ -19,6 +19,7 @@ from zkv.monitor.rates import Rate, combine_rates, rates_between
 from zkv.monitor.summaries import Summarizer, TimelineEntry
 from zkv.monitor.top import combine_usage, usage_reports
 from zkv.runtime.clock import now_ms
+from zkv.text.labels import operation_word
 
 POLL_S: Final = 1.0
 FAST_POLL_S: Final = 0.25
@@ -66,7 +67,7 @@ class Sample(NamedTuple):
 
     time_ms: int
     speeds: Mapping[tuple[str, str], Speed]
-    """By node name and operation name. Either may be `ALL`."""
+    """By node name and `operation_word`. Either may be `ALL`."""
 
 
 @dataclass(frozen=True)
@@ -172,7 +173,8 @@ class Observer:
         rates: dict[tuple[str, str], list[Rate]] = {}
         for boot in reports.keys() & view.reports:
             for op, rate in rates_between(view.reports[boot], reports[boot]).items():
-                for group in ((names[boot], op), (names[boot], ALL), (ALL, op), (ALL, ALL)):
+                word = operation_word(op)
+                for group in ((names[boot], word), (names[boot], ALL), (ALL, word), (ALL, ALL)):
                     rates.setdefault(group, []).append(rate)
         sample = Sample(now_ms, {group: Speed.of(some) for group, some in rates.items()})
         known = {boot: report for boot, report in {**view.reports, **reports}.items() if boot in names}

@@ -16,6 +16,7 @@ from zkv.core.manager.admin.health import (
 )
 from zkv.core.manager.membership.absences import MISSING, shown_kind
 from zkv.core.manager.membership.disk_reports import describe
+from zkv.text.labels import event_text
 from zkv.text.render import counted
 from zkv.text.start_progress import describe_start
 
@@ -94,7 +95,8 @@ class Summarizer:
         time_ms = event["time_ms"]
         node = event.get("node", "")
         text = re.sub(r"\b(\d+(?:\.\d)?) ms\b", lambda took: format_duration(float(took[1])), event["text"])
-        entry = TimelineEntry(time_ms, kind, re.sub(r" \([0-9a-f]{16}\)", "", text), node=node)
+        text = re.sub(r" \([0-9a-f]{16}\)", "", text)
+        entry = TimelineEntry(time_ms, kind, event_text(kind, text), node=node)
         self.counts[kind] += 1
         if event.get("is_start"):
             self.counts["manager_start"] += 1
@@ -108,12 +110,12 @@ class Summarizer:
             self._last_heard_ms[node] = time_ms - event["silence_ms"]
             entry = entry._replace(write_impact="writes to it may have been delayed")
         elif kind in _FAILURES and node not in self._failures:
-            self._failures[node] = entry = entry._replace(write_impact="no takeover followed")
+            self._failures[node] = entry = entry._replace(write_impact="no failover followed")
             heard_ms = self._last_heard_ms.pop(node, 0)
             was_silent = heard_ms and (kind == "down" or time_ms - heard_ms < SUSPICION_WINDOW_MS)
             self._unserved[entry] = heard_ms if was_silent else time_ms
         elif kind == "takeover" and self._is_starting and not self._unserved:
-            entry = entry._replace(write_impact="writes are accepted again")
+            entry = entry._replace(text=text.replace("takeover", "start"), write_impact="writes are accepted again")
         elif kind == "takeover":
             entry = entry._replace(write_impact=self._record_takeover(time_ms, time_ms - event["duration_ms"]))
         elif kind in ("lost", "reset"):
@@ -218,7 +220,7 @@ class Summarizer:
             else:
                 whose = "all"
             parts.append(
-                "takeover in progress" if self._unserved and status["inactive_shards"] else f"{whose} keys are served"
+                "failover in progress" if self._unserved and status["inactive_shards"] else f"{whose} keys are served"
             )
         parts += [describe(node["name"], node["disk_trouble"]) for node in status["nodes"] if node.get("disk_trouble")][
             :2

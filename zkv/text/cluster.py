@@ -23,6 +23,7 @@ from zkv.core.text import one_line, short_version
 from zkv.errors import UsageError
 from zkv.text.backups import backup_lines
 from zkv.text.dates import SEE_TROUBLESHOOTING, describe_offset
+from zkv.text.labels import describe_rejections
 from zkv.text.next_steps import next_steps
 from zkv.text.render import as_text, byte_count, counted, table
 from zkv.text.stale_copies import stale_copy_lines
@@ -202,7 +203,7 @@ def _other_protocols(status: Mapping[str, Any]) -> list[str]:
     from zkv.core.protocol.access import PROTOCOL_KIND
 
     return [
-        f"refused {counted(count, 'frame')} of unsupported {as_text(kind)}: the sender runs another version of zkv"
+        f"refused {counted(count, 'message')} of unsupported {as_text(kind)}: the sender runs another version of zkv"
         for kind, count in sorted(_rejected(status).items())
         if kind.startswith(PROTOCOL_KIND)
     ]
@@ -352,9 +353,12 @@ def _access(status: Mapping[str, Any]) -> list[str]:
         lines.append(
             f"{line} (this MAY BE STALE until the nodes have joined)" if may_have_stale_users(status) else line
         )
-    for title, counts in (("rejected", _rejected(status)), ("denied, by user", Counter(status.get("denied", {})))):
-        if counts:
-            lines.append(f"{title}: " + ", ".join(f"{as_text(name)} {count}" for name, count in counts.most_common(8)))
+    rejected = _rejected(status)
+    if rejected:
+        lines.append(f"rejected: {describe_rejections(rejected)}")
+    denied = Counter(status.get("denied", {})).most_common(8)
+    if denied:
+        lines.append("denied, by user: " + ", ".join(f"{as_text(user)} {count}" for user, count in denied))
     return lines
 
 

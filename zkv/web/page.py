@@ -20,6 +20,7 @@ from zkv.monitor.denials import denial_status
 from zkv.monitor.observer import ALL, Observer, View
 from zkv.monitor.queues import QueueMonitor
 from zkv.text.cluster import remarks
+from zkv.text.labels import operation_word
 from zkv.text.render import counted
 from zkv.web import charts
 from zkv.web.faults import FaultActions, FaultsSection
@@ -33,7 +34,7 @@ _STYLE: Final = files("zkv.web").joinpath("page.css").read_text(encoding="utf-8"
 _ROLES: Final = (
     '<b class="primary">█</b> primary &ensp;<b class="backup">▃</b> backup &ensp;<b class="learner">▆</b> backfilling'
 )
-_MARKS: Final = {"death": "failure", "takeover": "takeover", "fill": "backfill", "join": "join"}
+_MARKS: Final = {"death": "failure", "takeover": "failover", "fill": "backfill", "join": "join"}
 
 
 class DashboardPage:
@@ -110,15 +111,8 @@ class DashboardPage:
             self._timeline.content = charts.timeline(view.timeline)
         if view.samples is not previous.samples:
             set_choices(self._node, [ALL, *sorted({node["name"] for node in status["nodes"]}, key=natural_order)])
-            set_choices(
-                self._op,
-                [
-                    ALL,
-                    *sorted(
-                        {op for report in view.reports.values() for op in report["operations"] | report["requests"]}
-                    ),
-                ],
-            )
+            reported = {op for report in view.reports.values() for op in report["operations"] | report["requests"]}
+            set_choices(self._op, [ALL, *sorted(set(map(operation_word, reported)))])
             self._plot()
 
     def _plot(self) -> None:

@@ -76,6 +76,10 @@ def test_page_shows_failover_edits_keys_and_fits_small_screen() -> None:
         check_text(page.locator(".receipt b", has_text=re.compile("^0 ")))
         page.locator(".chart").get_by_text("incr").wait_for()
         press("Stop the load")
+        assert len(kv.hash("absent")) == 0  # the node calls this "evaluate"
+        page.get_by_label("Operation").click()
+        page.get_by_role("option", name="collection read").wait_for()
+        page.keyboard.press("Escape")
 
         evil, long = "user:<img src=x onerror=alert(1)>", "long:" + 'a" title="b ' * 300 + "end"
         kv.deque("recent").extend([evil, *range(30)])

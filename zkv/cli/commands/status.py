@@ -21,6 +21,7 @@ from zkv.errors import ManagerUnreachable
 from zkv.monitor.denials import denial_status
 from zkv.monitor.slow_requests import with_namespace
 from zkv.monitor.transactions import transaction_status
+from zkv.text.labels import operation_word
 from zkv.text.render import as_json, table
 from zkv.text.top import NO_NAMESPACE
 
@@ -230,7 +231,8 @@ def slow(manager: str | None, timeout: float, json_: bool, limit: int) -> None:
         times = round(request["took_ms"], 1), round(request["waited_ms"], 1), round(request["ago_ms"] / 1000)
         user = [request["user"] or ""] if has_users else []
         namespace = request["namespace"] or (NO_NAMESPACE if request["label"] else "")
-        rows.append((*times, request["node"], *user, request["op"], request["keys"], namespace, request["label"]))
+        operation = operation_word(request["op"])
+        rows.append((*times, request["node"], *user, operation, request["keys"], namespace, request["label"]))
     user_head = ["user"] if has_users else []
     head = "took ms", "waited ms", "s ago", "node", *user_head, "op", "keys", "namespace", "first key"
     if json_:

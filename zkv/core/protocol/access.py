@@ -34,10 +34,18 @@ PEER_KINDS: Final = PEER_REQUESTS | PEER_REPLIES
 ONLY_DATA: Final = "a client secret only gives access to data: use the cluster's member secret"
 ONLY_READS: Final = "this secret is read-only: create one that can write with `zkv admin secret client FILE`"
 ONLY_USERS: Final = "the cluster no longer accepts the shared client secrets: use the secret of a user"
+HANDSHAKE: Final = "handshake"
+"""The kind under which a connection is counted whose handshake has failed or was not finished."""
+NO_CONNECTION_LEFT: Final = "connection"
+FLOOD: Final = "flood"
+NO_GRANT: Final = "denied"
+READ_ONLY: Final = "read-only"
 NOISE: Final = "noise"
 """The kind under which data that is not a zkv frame is counted."""
 PROTOCOL_KIND: Final = "protocol "
 """Prefix of the kind under which frames of another protocol version are counted. The version follows it."""
+REASONS: Final = HANDSHAKE, NO_CONNECTION_LEFT, FLOOD, NO_GRANT, READ_ONLY, NOISE, PROTOCOL_KIND
+"""All kinds of rejections besides the names of messages. Each needs words in `zkv.text.labels`."""
 PROTOCOLS_COUNTED: Final = 8
 """Number of protocol versions counted separately. The rest count as noise, so that the counts fit into a heartbeat."""
 

@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from zkv.core.limits import DIRECT_HANDSHAKE_MS, DIRECT_TOKENS, UNAUTHENTICATED_BYTES
+from zkv.core.protocol.access import HANDSHAKE
 from zkv.core.protocol.addresses import ClientRoute
 from zkv.runtime.transport.poller import Poller
 from zkv.runtime.transport.tls import BANNER, TlsChannel, TlsViolation
@@ -152,7 +153,7 @@ class Handshakes:
         while self.by_fd and now_ms >= next(iter(self.by_fd.values())).until_ms:
             self.close_oldest()
         if self._violations:
-            rejected["handshake"] += self._violations
+            rejected[HANDSHAKE] += self._violations
             self._violations = 0
 
     def revoke(self) -> None:

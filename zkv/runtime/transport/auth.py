@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 import zmq
 
-from zkv.core.protocol.access import Rejections
+from zkv.core.protocol.access import HANDSHAKE, NO_CONNECTION_LEFT, Rejections
 from zkv.core.settings import ManagerConfig, NodeConfig, is_loopback, split_endpoint
 from zkv.core.users import UserTable
 from zkv.errors import SettingError
@@ -222,7 +222,7 @@ class Listeners:
                 if event == zmq.EVENT_ACCEPTED:
                     self.handshakes.begin(value, now_ms)
                 elif event != zmq.EVENT_LISTENING:
-                    kind = "connection" if value == FULL_STATUS else "handshake"
+                    kind = NO_CONNECTION_LEFT if value == FULL_STATUS else HANDSHAKE
                     counts[kind] += 1
 
     def _count_rejections(self, counts: Counter[str], now_ms: float) -> None:
@@ -236,7 +236,7 @@ class Listeners:
         self._log_ms = now_ms + LOG_INTERVAL_MS
         self._logged = counts.copy()
         advice = ""
-        if "connection" in new:
+        if NO_CONNECTION_LEFT in new:
             advice = "; there are too many connections: close some, or raise `ulimit -Hn`"
         logger.warning("rejected: %s%s", ", ".join(f"{kind} {count}" for kind, count in new.most_common()), advice)
 

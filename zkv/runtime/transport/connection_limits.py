@@ -28,6 +28,7 @@ from zkv.core.limits import (
     TOTAL_BACKLOG_BYTES,
     UNAUTHENTICATED_BYTES,
 )
+from zkv.core.protocol.access import FLOOD, HANDSHAKE, NO_CONNECTION_LEFT
 from zkv.runtime.system import rss_bytes, tcp_info
 
 GROWN_BYTES: Final = 16 * MIB
@@ -199,21 +200,21 @@ class ConnectionLimits:
                 connection.shutdown(socket.SHUT_RDWR)
 
     def _violation(self, connection: socket.socket) -> str | None:
-        """Return why a connection must be closed ("connection", "handshake" or "flood"), or None."""
+        """Return why a connection must be closed (one of `access.REASONS`), or None."""
         descriptor = connection.fileno()
         if descriptor >= self._max_descriptor:
-            return "connection"
+            return NO_CONNECTION_LEFT
         info = tcp_info(connection, _INFO.size)
         # `acked` counts the bytes that this process has delivered, and `sent` those that the peer has sent.
         silent_ms, acked, sent = _INFO.unpack(info.ljust(_INFO.size, b"\0"))
         if acked <= self._handshake_bytes:  # the handshake is unfinished
             if sent > UNAUTHENTICATED_BYTES:
-                return "handshake"
+                return HANDSHAKE
             if self.is_full and silent_ms > SILENT_MS:
-                return "handshake"
+                return HANDSHAKE
         is_unused = self._is_crowded and silent_ms > UNUSED_MS
         if is_unused and self.evades_shares(connection.getsockname()[1], descriptor):
-            return "handshake"
+            return HANDSHAKE
         peer, before = self._sent.get(descriptor, (None, 0))
         self._sent[descriptor] = connection.getpeername(), sent
         if peer != connection.getpeername():
@@ -222,5 +223,5 @@ class ConnectionLimits:
             account = self.accounts.setdefault(descriptor, ReadAccount(sent))
             account.read_bytes = min(account.read_bytes, sent)
             if sent - account.read_bytes > CLIENT_BACKLOG_BYTES:
-                return "flood"
+                return FLOOD
         return None

@@ -17,7 +17,7 @@ from typing import Final, TypeVar
 import zmq
 
 from zkv.core.limits import CLIENT_BACKLOG_FRAMES, CONNECTION_STEP_FRAMES, SHORT_BYTES, STEP_BYTES, STEP_FRAMES
-from zkv.core.protocol.access import NOISE
+from zkv.core.protocol.access import FLOOD, NOISE
 from zkv.core.protocol.addresses import Address, ClientRoute
 from zkv.core.protocol.wire import FRAGMENT, FRAGMENT_ACK, KIND_SLICE, may_be_frame
 from zkv.runtime.transport.connection_limits import ConnectionLimits, close_connection
@@ -97,7 +97,7 @@ class Receiver:
         floods = {route for route, count in requests.items() if count > CLIENT_BACKLOG_FRAMES}
         if floods:
             self.ban(floods)
-            self.dropped["flood"] += len(floods)
+            self.dropped[FLOOD] += len(floods)
             frames[:] = [received for received in frames if received[0] not in floods]
 
     def _read(self, socket: zmq.Socket[bytes], frames: Routed, limit: int, peer_limit: int) -> None:

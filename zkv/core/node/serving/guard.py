@@ -16,7 +16,7 @@ from zkv.core.node.access.rights import Denied, LockDenied, client_id_of
 from zkv.core.node.execution.validation import check_all_shards
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.state import NodeState
-from zkv.core.protocol.access import ONLY_READS, ONLY_USERS
+from zkv.core.protocol.access import NO_GRANT, ONLY_READS, ONLY_USERS, READ_ONLY
 from zkv.core.protocol.addresses import SHARED, Address, ClientRoute, ReaderRoute
 
 REMEMBERED_WRITES: Final = 4096
@@ -81,7 +81,7 @@ class Guard:
     def record_refusal(self, route: ClientRoute, request: ClientRequest, deadline_ms: float, denied: Denied) -> None:
         """Count a request that was refused."""
         stats = self.state.stats
-        kind = "read-only" if str(denied) == ONLY_READS else "denied"
+        kind = READ_ONLY if str(denied) == ONLY_READS else NO_GRANT
         stats.rejections.counts[kind] += 1
         reason = None if type(denied) is LockDenied else str(denied)
         stats.refusals.add(route.name or SHARED_NAME, reason)
