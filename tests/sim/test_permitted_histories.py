@@ -17,6 +17,7 @@ from zkv.core.shardmap import DOWN, Shard, shard_of
 from zkv.errors import TimedOut
 from zkv.sim.checks import liveness
 from zkv.sim.checks.lease_safety import LeaseChecker
+from zkv.sim.checks.map_changes import LossForgotten
 from zkv.sim.cluster import SimCluster
 from zkv.sim.composition import compose
 from zkv.sim.disk import SimDisk
@@ -66,6 +67,44 @@ def test_reset_empties_a_shard_only_if_a_node_hears_of_it(is_forgotten, value):
     sim.restart_manager_on(before if is_forgotten else sim.manager_state)
     sim.network.heal()
     assert call(sim, operations.GET) == value
+    sim.history.check()
+
+
+def outdate_backup(is_reset):
+    """Return a cluster whose shard has had a write without its backup, which is cut off, and the state from before."""
+    sim = SimCluster(1, ClusterSettings(nodes=2, replicas=2, shards=1, on_loss="reset", loss_grace_s=0.0))
+    call(sim, operations.PUT, "old")
+    before = sim.manager_state
+    primary, backup = (sim.by_boot[boot] for boot in sim.map.shards[0].replicas)
+    for link in [(MANAGER_PID, backup.pid), (backup.pid, MANAGER_PID), (primary.pid, backup.pid)]:
+        sim.network.partition(link, hold=False)
+    until(sim, lambda: sim.map.members[backup.boot].state == DOWN)
+    if is_reset:
+        sim.crash_node(primary.name)
+        sim.start_node(primary.name)
+        until(sim, lambda: sim.counters["shards reset"])
+    call(sim, operations.PUT, "new")
+    sim.crash_manager()
+    return sim, before
+
+
+@pytest.mark.parametrize("is_reset", [False, True])
+def test_old_replica_may_serve_if_the_state_and_all_nodes_that_knew_better_are_lost(is_reset):
+    sim, before = outdate_backup(is_reset)
+    sim.crash_node(sim.by_boot[sim.map.shards[0].primary].name)
+    sim.network.heal()
+    sim.restart_manager_on(before)
+    with pytest.raises(LossForgotten):
+        call(sim, operations.GET)
+
+
+@pytest.mark.parametrize("is_reset", [False, True])
+def test_old_replica_must_not_serve_while_a_node_that_knows_better_is_alive(is_reset):
+    sim, before = outdate_backup(is_reset)
+    assert not sim.map_checker._is_loss_forgotten(before.map, 0)
+    sim.network.heal()
+    sim.restart_manager_on(before)
+    assert call(sim, operations.GET) == "new"
     sim.history.check()
 
 

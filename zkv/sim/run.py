@@ -25,6 +25,7 @@ from zkv.core.shardmap import DEAD, DOWN, shard_of
 from zkv.core.transport.direct import DIRECT_BYTES
 from zkv.sim.bandwidth import ThrottledNetwork
 from zkv.sim.checks.liveness import RECOVERY_MS, Liveness
+from zkv.sim.checks.map_changes import LossForgotten
 from zkv.sim.checks.true_health import SEED_INTERVAL, check_blocked_stream
 from zkv.sim.cluster import SimCluster
 from zkv.sim.defragmenter import Defragmenter
@@ -276,7 +277,11 @@ class SimRun:
                 slow_cleanup(self.seed),
             ):
                 stack.enter_context(override)
-            return self._run()
+            try:
+                return self._run()
+            except LossForgotten:
+                self.sim.counters["runs that ended at a forgotten loss"] += 1
+                return self.sim
 
     def _run(self) -> SimCluster:
         sim = self.sim

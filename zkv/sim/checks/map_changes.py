@@ -31,6 +31,13 @@ class MapEnvironment(Protocol):
     commit_checker: CommitChecker
 
 
+class LossForgotten(Exception):
+    """A shard continues from an outdated replica, and nothing is left that could tell the manager so (SAFETY 30).
+
+    The manual lists this among the known problems, and promises nothing about the results that follow.
+    """
+
+
 def is_from_lost_state(old: ShardMap, new: ShardMap, effect: Persist) -> bool:
     """Return whether a manager that lost its state has no map yet, or one that it has recovered from a member."""
     if not old.version or effect.delta is not None:
@@ -55,6 +62,7 @@ class MapChecker:
         """Check that map versions and epochs only increase, and that no live node is given up.
 
         `old` is the newest map that was durable, and `before` is the state to which the manager has applied `effect`.
+        Raise `LossForgotten` if the run has left what the manual promises.
         """
         if old.version and new.version and new.cluster != old.cluster:
             self._check_new_cluster(old, new)
@@ -63,6 +71,8 @@ class MapChecker:
         if is_branch and before is not None:
             # Only the lost state had the last change. No member knows it, or the manager would have recovered it.
             old = before.map
+            if any(self._is_loss_forgotten(old, shard) for shard in range(len(old.shards))):
+                raise LossForgotten
         if new.version < old.version:
             raise Violation("invalid-map", f"the map version decreased from {old.version} to {new.version}")
         self._check_deaths(new)
@@ -76,6 +86,25 @@ class MapChecker:
             self._check_shard(shard, was, now)
         if new.version > old.version:
             self.changes += 1
+
+    def _is_loss_forgotten(self, recovered: ShardMap, shard: int) -> bool:
+        """Return whether a shard has gone on without its surviving replicas, and only dead nodes knew of that."""
+        entry = recovered.shards[shard]
+        survivors = {boot for boot in entry.replicas if self._sim.by_boot[boot].alive}
+        if not survivors:
+            return False
+        witnesses = []
+        for node in self._sim.by_boot.values():
+            installed = node.core.map
+            if installed.cluster != recovered.cluster or not installed.shards:
+                continue
+            later = installed.shards[shard]
+            is_reset = later.created_epoch > entry.created_epoch
+            if is_reset or (later.epoch > entry.epoch and survivors.isdisjoint(later.replicas)):
+                witnesses.append(node)
+        if not witnesses:
+            return False  # the lost change has had no effect
+        return not any(node.alive or node.drive is not None for node in witnesses)
 
     def _check_new_cluster(self, old: ShardMap, new: ShardMap) -> None:
         """Check that no replica of the former cluster is alive."""
