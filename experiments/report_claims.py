@@ -85,8 +85,8 @@ def _nodes_work_more(records: Records) -> bool:
 
 @claim("throughput", "The first backups cost the most")
 def _first_backups_cost_most(records: Records) -> bool:
-    one, three, five = _rates(records, "single")
-    return one / three > three / five
+    with_1, with_3, with_5 = _rates(records, "single")
+    return with_1 / with_3 > with_3 / with_5
 
 
 @claim("throughput", "five replicas need fewer batch messages than three")

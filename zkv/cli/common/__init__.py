@@ -15,6 +15,7 @@ unused_settings    warnings about flags and variables that a server ignores
 service_links      the variables that Kubernetes and Docker set for a service named zkv
 spelling           names commands in help and hints as the user typed them
 signals            cleanup on SIGINT, SIGTERM and SIGHUP
+child_command      runs a command that the user has given, for `lock` and `scratch`
 partial_work       reports of how much a failed command completed
 change_events      the events that `flush` and `load` leave
 live               the screen of `status --watch`, and progress bars
