@@ -557,16 +557,17 @@ def headline() -> str:
     )
     head = ["call", "zkv, per second", "Redis, per second", *(f"zkv / Redis, {CALLERS[k]}" for k in ("one", "tasks"))]
     rates = table(head, (call_row(call, ("one", "tasks")) for call in HEADLINE_CALLS))
-    cached, _, redis, _ = CACHE_SIDES
+    cached, _, _, redis_cached = CACHE_SIDES
     reads, mixed = (cached_lines("rates", callers=1, mix=mix)[-1]["per_s"] for mix in ("reads", "reads-95"))
     crash, stop = (number(lines_of("failover", part="trials", fault=fault)[-1]["p50_ms"]) for fault in list(FAULTS)[:2])
     items = (
-        f"With {link('cached reads', 'cached-reads')}, a client answers from its own memory, and never with an old "
-        f"value. One caller then reads {number(median(reads[cached]))} keys per second, which is "
-        f"{relative(reads, cached, redis)} times as many as with redis-py. This suits only keys that rarely change: if "
-        f"5 % of the calls write to them, it makes {number(median(mixed[cached]))} calls per second.",
-        f"In a {link('failover', 'failover')}, writes to the failed node's keys pause for {crash} ms after a crash, "
-        f"and for {stop} ms if the node stops responding.",
+        f"With {link('cached reads', 'cached-reads')}, a client answers from its own memory, and its reads are still "
+        f"linearizable. One caller then reads {number(median(reads[cached]))} keys per second, which is "
+        f"{relative(reads, cached, redis_cached)} times as many as with redis-py's own cache. This suits only keys "
+        "that rarely change: if 5 % of the calls write to them, the caller makes only "
+        f"{number(median(mixed[cached]))} calls per second.",
+        f"In a typical {link('failover', 'failover')}, writes to the failed node's keys pause for {crash} ms after a "
+        f"crash, and for {stop} ms if the node stops responding.",
     )
     return f"\n{paragraph(caption)}\n\n{rates}\n\n{bullets(items)}\n"
 
