@@ -16,6 +16,7 @@ from zkv.cli.commands.start import start
 from zkv.cli.common.options import CONTEXT, EXIT_USAGE, Command, CommandFailure, was_given
 from zkv.cli.common.output import echo
 from zkv.cli.common.spelling import as_typed
+from zkv.cli.common.unused_settings import describe_unknown_variables
 from zkv.text.render import counted
 
 if TYPE_CHECKING:
@@ -32,8 +33,11 @@ in the current directory instead, and only the cluster is removed afterwards.
 
 Commands and clients that name no cluster use the scratch cluster, also after `zkv stop` and `zkv start`. Variables with
 cluster settings, such as ZKV_SHARDS, still apply. Those that name an address or a file, such as ZKV_MANAGER and
-ZKV_BACKUP_DIR, do not. If the cluster starts with a gateway, REDIS_URL holds its address. A program that names a
-cluster itself, or that overwrites these variables, is not redirected.
+ZKV_BACKUP_DIR, do not. A program that names a cluster itself, or that overwrites these variables, is not redirected.
+
+With a gateway, REDIS_URL holds its address, without a password. The port changes at a restart, unless you give
+--gateway-port. Without a gateway, an inherited REDIS_URL is replaced by an address at which nothing listens. To keep
+it, begin COMMAND with `env REDIS_URL="$REDIS_URL"`.
 
 Examples:
 
@@ -57,6 +61,8 @@ _REFUSED: Final = {
 """The options of `zkv start` that contradict a temporary cluster, and why."""
 _START_ARGUMENTS: Final = "zkv.scratch.start"
 """The key in `Context.meta` of the arguments that are passed to `zkv start`."""
+_NO_GATEWAY: Final = "redis://127.0.0.1:1"
+"""An address at which nothing listens. Without a URL, many programs would connect to port 6379."""
 _LABELS: Final = {"web": "Web page", "gateway": "Redis clients"}
 
 
@@ -109,14 +115,15 @@ def main(ctx: click.Context, no_start: bool, command: tuple[str, ...]) -> None:
         raise click.UsageError(f"{start_arguments[0]} cannot be used with --no-start: give it to `zkv start` instead")
     if not command and shutil.which("bash") is None:
         raise CommandFailure("bash is not installed: name another shell, as in `zkv scratch -- sh`", EXIT_USAGE)
+    for line in describe_unknown_variables():
+        echo(f"Warning: {line}", err=True)
 
     with exit_on_signal(), scratch_directory() as directory:
         environment = scratch_environment(directory.run_dir.path)
         status: dict[str, Any] = {}
         if not no_start:
             status = _start_cluster(directory, start_arguments, environment)
-        if "gateway" in status:
-            environment["REDIS_URL"] = status["gateway"]["address"]
+        _redirect_redis_clients(environment, status)
         if command:
             exit_status = _run(command, environment)
         else:
@@ -153,6 +160,15 @@ def _start_cluster(directory: ScratchDirectory, arguments: list[str], environmen
             echo(line, err=True)
     status: dict[str, Any] = call_launcher(directory.run_dir.path, do="status")["status"]
     return status
+
+
+def _redirect_redis_clients(environment: dict[str, str], status: dict[str, Any]) -> None:
+    """Set REDIS_URL to the scratch cluster's gateway. An inherited value may name the gateway of a real cluster."""
+    if "gateway" in status:
+        environment["REDIS_URL"] = status["gateway"]["address"]
+    elif environment.get("REDIS_URL") not in (None, "", _NO_GATEWAY):
+        environment["REDIS_URL"] = _NO_GATEWAY
+        echo(f"Warning: REDIS_URL is set to {_NO_GATEWAY}, because there is no scratch gateway", err=True)
 
 
 def _greeting(directory: ScratchDirectory, status: dict[str, Any]) -> str:

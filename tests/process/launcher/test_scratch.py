@@ -136,11 +136,25 @@ def test_users_own_cluster_and_backups_are_left_alone(variables, temporary, tmp_
 
 
 def test_dotenv_file_cannot_fill_in_the_variables_and_settings_still_apply(variables):
-    done = scratch("--no-start", "env", ZKV_SHARDS="4", ZKV_NODE_DATA_DIR="/data", REDIS_URL="mine", **variables)
+    done = scratch("--no-start", "env", ZKV_SHARDS="4", ZKV_NODE_DATA_DIR="/data", **variables)
     found = dict(line.partition("=")[::2] for line in done.stdout.splitlines())
-    assert {"ZKV_MANAGER", "ZKV_RUN_DIR", "ZKV_SECRET", "ZKV_SECRET_FILE"} <= found.keys()
-    assert (found["ZKV_SHARDS"], found["REDIS_URL"]) == ("4", "mine")
+    assert {"ZKV_MANAGER", "ZKV_RUN_DIR", "ZKV_SECRET", "ZKV_SECRET_FILE", "ZKV_DATA_DIR"} <= found.keys()
+    assert found["ZKV_SHARDS"] == "4"
     assert "ZKV_NODE_DATA_DIR" not in found
+
+
+def test_inherited_redis_url_leads_nowhere_without_a_gateway(variables):
+    done = scratch("--no-start", "printenv", "REDIS_URL", REDIS_URL="redis://localhost", ZKV_SHARD="4", **variables)
+    assert done.stdout == "redis://127.0.0.1:1\n"
+    assert "there is no scratch gateway" in done.stderr
+    assert "did you mean ZKV_SHARDS" in done.stderr
+
+
+def test_command_finds_zkv_without_an_activated_environment_and_inherits_descriptors(variables):
+    line = f"{ZKV} scratch --no-start -- sh -c 'zkv --version; cat <&3' 3< <(echo inherited)"
+    printed = subprocess.check_output(["bash", "-c", line], env=environment(PATH=os.defpath, **variables), text=True)
+    assert printed.startswith("zkv, version")
+    assert printed.endswith("inherited\n")
 
 
 def test_redis_url_names_the_gateway(variables):
@@ -181,8 +195,11 @@ def test_shell_on_a_terminal_survives_ctrl_c_and_leaves_the_users_files_alone(va
         terminal.expect("(scratch) ")
         terminal.type("zkv incr visits\n")
         terminal.expect("visits, 1")
+        terminal.type("(sh -c 'echo $$ is wait\"\"ing; exec sleep 1000'; true) &\n")
+        grandchild = int(terminal.expect(" is waiting\r").split()[-1])
         terminal.type("exit 5\n")
         assert process.wait(WAIT_S) == 5
+    assert gone(grandchild)
     assert history.read_text() == "true\n" * 2000
     assert is_empty(temporary)
 

@@ -18,19 +18,28 @@ _KEPT: Final = frozenset(setting.env for setting in settings_of(ClusterSettings)
     ("ZKV_DEBUG", "ZKV_DURABILITY", "ZKV_READ", "ZKV_TIMEOUT", FORMAT_ENV, LEVEL_ENV, ISOLATED_ENV)
 )
 """The variables of zkv that name no address and no file. Any other may lead to a real cluster or its backups."""
+_EMPTIED: Final = (SECRET_ENV, SECRET_TEXT_ENV, "ZKV_BACKUP_DIR", "ZKV_BIND", "ZKV_DATA_DIR", "ZKV_SHARD_MAP")
+"""The other variables with which a client or `zkv start` could reach a real cluster or its files."""
 
 _STARTUP: Final = r"""
 unset BASH_ENV PROMPT_COMMAND
 PS1='(scratch) \$ '
 
+_zkv_signal_jobs() {
+    local pid
+    for pid in $(jobs -p); do
+        kill -$1 -- -$pid || kill -$1 $pid  # a job has its own process group only on a terminal
+    done
+}
+
 _zkv_end_jobs() {
     local tenths
-    kill $(jobs -p)
+    _zkv_signal_jobs TERM
     for tenths in {1..50}; do
         [[ -z $(jobs -rp) ]] && return
         sleep 0.1
     done
-    kill -KILL $(jobs -p)
+    _zkv_signal_jobs KILL
 }
 trap '_zkv_end_jobs 2> /dev/null' EXIT
 """
@@ -42,10 +51,10 @@ def scratch_environment(run_dir: Path) -> dict[str, str]:
     environment = {name: value for name, value in os.environ.items() if not _may_lead_elsewhere(name)}
     # These variables are set and not removed, because a library that loads a `.env` file would set them again.
     environment["ZKV_MANAGER"] = "zkv://"  # this names no host, so it remains right after a restart on another port
-    environment[SECRET_ENV] = ""
-    environment[SECRET_TEXT_ENV] = ""
+    environment |= dict.fromkeys(_EMPTIED, "")
     environment["ZKV_RUN_DIR"] = str(run_dir)
     environment["ZKV_PORT"] = "0"
+    environment["PATH"] = _search_path()
     return environment
 
 
@@ -57,8 +66,9 @@ def prepare_shell(directory: Path, environment: Mapping[str, str]) -> tuple[list
     """Write the shell's start-up file into `directory`. Return the command of the shell, and its environment."""
     startup = directory / ".bashrc"
     # Without the user's start-up files, bash would shorten the user's history to its default size.
-    own = {"HISTFILE": str(directory / ".bash_history"), "PATH": _search_path()}
-    own |= {name: value for name, value in environment.items() if name.startswith("ZKV_") or name == "REDIS_URL"}
+    own = {"HISTFILE": str(directory / ".bash_history")}
+    own |= {name: value for name, value in environment.items() if name.startswith("ZKV_")}
+    own |= {name: environment[name] for name in ("PATH", "REDIS_URL") if name in environment}
     # Some systems run /etc/bash.bashrc first, which may have set variables again.
     lines = ['unset "${!ZKV_@}"']
     lines += [f"export {name}={shlex.quote(value)}" for name, value in own.items()]

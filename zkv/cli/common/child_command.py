@@ -23,7 +23,8 @@ def start_child(
 ) -> subprocess.Popen[bytes]:
     """Start a command. Raises CommandFailure with the status that a shell would give."""
     try:
-        return subprocess.Popen(command, env=environment, cwd=directory)
+        # The descriptors of `3> FILE` and `<(COMMAND)` must reach it. Those that this process opens are not inherited.
+        return subprocess.Popen(command, env=environment, cwd=directory, close_fds=False)
     except OSError as error:
         status = EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_NOT_EXECUTABLE
         raise CommandFailure(f"{command[0]} cannot be run: {error.strerror}", status) from None
