@@ -98,7 +98,7 @@ test-lowest: $(LOWEST_VENV)/.extras ### Run the tests that can depend on a versi
 	@$(MAKE) $(LOWEST) pytest TESTS="$(filter-out $(ADAPTER_TESTS),$(LOWEST_TESTS))"
 	@PYTHONPATH="$(CURDIR)/$(LOWEST_VENV)/extras" $(MAKE) $(LOWEST) pytest TESTS="$(filter $(ADAPTER_TESTS),$(LOWEST_TESTS))"
 
-traces: $(STAMP) ### Run the four traces: print each command and what came back, and keep it in results/ for the report
+traces: $(STAMP) ### Run the traces: print each command and what came back, and keep it in results/ for the report
 	@trap 'rm -f results/traces.partial' EXIT; \
 	$(PY) launch/traces.py | tee results/traces.partial && mv results/traces.partial results/traces.txt
 
