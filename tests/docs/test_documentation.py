@@ -70,6 +70,8 @@ def test_no_code_is_left_out(page: str) -> None:
     commands = [command for block in blocks if block.kind == "console" for _, command, _ in block.commands]
     commands += [f"{module}.py" for module in re.findall(r"zkv worker (\w+):", text)]
     commands += [f"{module}.py" for module in re.findall(r"(?:--settings|from) (\w+)", " ".join(commands))]
+    commands += [f"{module}.py" for module in re.findall(r"(?:celery -A|--app|uvicorn) (\w+)", " ".join(commands))]
+    commands += [f"{module}.py" for module in re.findall(r'(?:ROOT_URLCONF = "|DJANGO_SETTINGS_MODULE=)(\w+)', text)]
     files = [block.file for block in blocks if block.kind == "python" and block.file]
     assert not [file for file in files if not any(file in command for command in commands)], "no command runs this"
 

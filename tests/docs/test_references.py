@@ -35,7 +35,7 @@ PAGES: Final = sorted(
     if path.parent != ROOT / "docs" / "tools" / "report"  # pieces of docs/REPORT.md
 )
 PROGRAMS: Final = sorted(path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py"))
-MADE_UP: Final = {"NAME.py", "hello.py", "app.py", "results/EXPERIMENT.jsonl"}
+MADE_UP: Final = {"NAME.py", "hello.py", "app.py", "manage.py", "settings.py", "urls.py", "results/EXPERIMENT.jsonl"}
 """Names that stand for others, or for a user's program."""
 CITED: Final = re.compile(r"\bSAFETY\s+(\d+(?:(?:\s*[-–,]\s*|\s+(?:and|to)\s+)\d+)*)")
 
