@@ -3,9 +3,10 @@
 A block is run according to its tag:
 
 - `console`: the commands after `$ ` run in one shell for each page, and their output is compared. `…` matches anything;
-  versions, pids, ports, times and sizes may differ.
+  versions, pids, ports, times and sizes may differ. So may the fingerprint of a secret, but where a page repeats one,
+  the output must repeat it too.
 - `python`: each block is a program. A comment after an expression gives its value, optionally followed by `; ` and
-  words.
+  words. It can also give a bound, as in `# fewer than 110`.
 - `pycon`: all blocks of a page form one session.
 - `json` and `ini` blocks are parsed, and `text` blocks are not run.
 
@@ -42,7 +43,9 @@ _FENCED: Final = re.compile(
     r"(?:^<!-- not run: (?P<why>.+) -->\n)?^```(?P<kind>.*)\n(?P<text>(?:.*\n)*?)^```$", re.MULTILINE
 )
 _NAMED: Final = re.compile(r"# ([\w-]+\.\w+)\n")
+_FINGERPRINT: Final = r"(?<=secret )[0-9a-f]{8}(?= on all nodes)"
 _VARIES: Final = (
+    _FINGERPRINT,
     r"\b\d{10,}\b",  # versions, tokens
     r"\b[0-9a-f]{16}\b",  # boots
     r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d[.,]\d+",
@@ -59,6 +62,7 @@ _MOVES: Final = re.compile(r"\b(?:kill|pause|partition|add|drain)\b")
 """After one of these commands it depends on timing which server has a key."""
 _RESULT: Final = re.compile(r"[^\w\s]|\d|b['\"]|(?:True|False)\b|[A-Z]\w*\(")
 """How a comment begins that gives the value of the expression before it."""
+_BOUND: Final = re.compile(r"fewer than (\d+)$")
 
 
 class Block(NamedTuple):
@@ -102,6 +106,8 @@ class Comparison:
 
     def __init__(self) -> None:
         self._moved = False
+        self._fingerprints: dict[str, str] = {}
+        """For each fingerprint on the page, the one that was first printed in its place."""
 
     def after(self, code: str) -> None:
         """Note that `code` is about to run: what is compared next comes after it."""
@@ -110,7 +116,18 @@ class Comparison:
     def same(self, shown: str, printed: str) -> bool:
         """Whether `printed` is what the page shows, where `…` stands for anything."""
         pieces = [re.escape(piece.strip()) for piece in self._masked(shown).split("…")]
-        return re.fullmatch(r".*".join(pieces), self._masked(printed)) is not None
+        if not re.fullmatch(r".*".join(pieces), self._masked(printed)):
+            return False
+        pairs = zip(re.findall(_FINGERPRINT, shown), re.findall(_FINGERPRINT, printed), strict=False)
+        return all(self._fingerprints.setdefault(example, real) == real for example, real in pairs)
+
+    def allows(self, comment: str, value: Any) -> bool:
+        """Whether the comment after an expression is true of its value, or says nothing about it."""
+        if bound := _BOUND.match(comment):
+            return bool(value < int(bound[1]))
+        if value is None or not _RESULT.match(comment):
+            return True
+        return self.same(comment.split("; ")[0], repr(value))
 
     def _masked(self, text: str) -> str:
         text = _PROGRESS.sub("", text)
@@ -148,7 +165,7 @@ def run_program(page: str, block: Block) -> int:
         line = sys._getframe(1).f_lineno
         comparison.after("\n".join(text.splitlines()[:line]))
         comment = comments.get(line, "")
-        if value is not None and _RESULT.match(comment) and not comparison.same(comment.split("; ")[0], repr(value)):
+        if not comparison.allows(comment, value):
             wrong += 1
             sys.stderr.write(f"{page}:{line}: the comment says {comment}, and it is {value!r}\n")
 

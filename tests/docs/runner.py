@@ -26,9 +26,8 @@ from tests.process.support import STEADY, WAIT_S, environment, own_network
 
 LIMIT_S: Final = 60.0
 """Timeout of one command, program or session. Only what hangs takes that long."""
-SETTLES_S: Final = 15.0
 LOOKS: Final = re.compile(r"zkv(?:[- ]admin)? (?:status|map|events|advise)\b")
-"""These commands show a state that the cluster may reach only after a while. They are repeated for up to SETTLES_S."""
+"""These commands show a state that the cluster may reach only after a while. They are repeated for up to LIMIT_S."""
 OPENS_SHELL: Final = re.compile(r"zkv scratch(?!.* -- )")
 SITECUSTOMIZE: Final = f"""
 import sys
@@ -182,7 +181,7 @@ def played(page: str, blocks: list[Block], shell: Shell) -> Iterator[str]:
 
 def output_of(command: str, shown: str, shell: Shell, comparison: Comparison) -> str:
     """What a command prints. One of `LOOKS` is repeated until it prints what is shown."""
-    deadline = time.monotonic() + SETTLES_S
+    deadline = time.monotonic() + LIMIT_S
     while True:
         printed, _ = shell.run(command)
         if comparison.same(shown, printed) or not LOOKS.match(command) or time.monotonic() > deadline:

@@ -13,7 +13,7 @@ from typing import Final
 import pytest
 
 from tests.docs import runner
-from tests.docs.pages import ROOT, blocks_of
+from tests.docs.pages import ROOT, Comparison, blocks_of
 from tests.docs.reader import Reader
 from tests.docs.runner import OPENS_SHELL, Shell, played
 from tests.process.support import own_network
@@ -31,6 +31,8 @@ SETTINGS: Final = {
     "docs/operating/backup.md": "ZKV_SHARDS=16",  # these pages start several clusters
     "docs/operating/file-backup.md": "ZKV_SHARDS=16",
     "docs/operating/security.md": "ZKV_SHARDS=16",
+    "docs/operating/monitoring.md": "ZKV_SHARDS=64",  # these pages wait for shards to be copied
+    "docs/operating/upgrading.md": "ZKV_SHARDS=64",
 }
 KINDS: Final = {"console", "python", "pycon", "json", "ini", "text"}
 
@@ -83,6 +85,20 @@ def test_command_that_opens_or_ends_a_shell_ends_its_block(page: str) -> None:
         for line, command, _ in [*block.commands][:-1]:
             assert not OPENS_SHELL.match(command), f"{page}:{line}"
             assert command != "exit", f"{page}:{line}"
+
+
+def test_repeated_fingerprint_must_be_repeated_in_the_output() -> None:
+    """Otherwise a page would continue while the status still shows the previous secret."""
+    comparison = Comparison()
+    shown = "secret 5c1e9a07 on all nodes"
+    assert comparison.same(shown, "secret 000000aa on all nodes")
+    assert not comparison.same(shown, "secret 000000bb on all nodes")
+    assert comparison.same(shown, "secret 000000aa on all nodes")
+
+
+def test_bound_in_a_comment_is_checked() -> None:
+    assert Comparison().allows("fewer than 110", 109)
+    assert not Comparison().allows("fewer than 110", 110)
 
 
 @pytest.fixture(scope="session")

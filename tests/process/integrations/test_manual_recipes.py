@@ -7,6 +7,10 @@ import sys
 from contextlib import suppress
 
 import pytest
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import StatusCode
 
 from tests.docs.pages import blocks_of
@@ -44,7 +48,27 @@ def test_celery_beat_continues_after_an_outage(tmp_path):
                 beat.wait(WAIT_S)
 
 
-def test_spans_of_concurrent_tasks_have_their_own_parents_and_errors():
+@pytest.fixture
+def exporter(monkeypatch):
+    """Collect the spans of `trace.get_tracer`. A global provider is not used, because it cannot be removed again."""
+    exporter = InMemorySpanExporter()
+    provider = TracerProvider(shutdown_on_exit=False)
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    monkeypatch.setattr(trace, "get_tracer_provider", lambda: provider)
+    return exporter
+
+
+def test_span_of_a_call_is_a_child_of_the_callers_span(exporter, monkeypatch):
+    with LocalCluster(1, shards=16, **STEADY) as cluster:
+        monkeypatch.setenv("ZKV_MANAGER", cluster.manager)
+        exec(example("docs/operating/monitoring.md", "def trace_call"), {})
+    read, checkout = exporter.get_finished_spans()
+    assert read.name == "get"
+    assert checkout.name == "checkout"
+    assert read.parent == checkout.context
+
+
+def test_spans_of_concurrent_tasks_have_their_own_parents_and_errors(exporter):
     names = {}
     exec(example("docs/operating/monitoring.md", "def trace_call").partition("\nwith Client")[0], names)
 
@@ -63,7 +87,7 @@ def test_spans_of_concurrent_tasks_have_their_own_parents_and_errors():
 
     with LocalCluster(1, shards=16, **STEADY) as cluster:
         asyncio.run(main(cluster.manager))
-    spans = names["exporter"].get_finished_spans()
+    spans = exporter.get_finished_spans()
     roots = [span for span in spans if span.parent is None]
     assert sorted(root.name for root in roots) == ["first", "second"]
     for root in roots:
