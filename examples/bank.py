@@ -42,7 +42,7 @@ def main() -> None:
         kv.mput(dict.fromkeys(ACCOUNTS, 100), atomic=True)
         with ProcessPoolExecutor(PROCESSES, mp_context=get_context("spawn")) as pool:
             tellers = [pool.submit(teller, kv.manager) for _ in range(PROCESSES)]
-            while not kv.count(()):
+            while not kv.count(()):  # only statements have tuple keys, so this waits for the first transfer
                 time.sleep(0.01)
             cluster.kill(kv.locate(ACCOUNTS[0]))
             totals = {sum(kv.mget(ACCOUNTS, atomic=True))}

@@ -29,7 +29,7 @@ def main() -> None:
     with LocalCluster(nodes=3, replicas=2) as cluster, cluster.client() as kv:
         with ProcessPoolExecutor(PROCESSES, mp_context=get_context("spawn")) as pool:
             counting = [pool.submit(count, kv.manager) for _ in range(PROCESSES)]
-            while kv.get("counter:visits", 0) < TIMES:
+            while kv.get("counter:visits", 0) < TIMES:  # wait until the processes are in the middle of their work
                 time.sleep(0.01)
             cluster.kill(kv.locate("counter:visits"))
             print("killed the counter's primary")

@@ -42,7 +42,7 @@ def work(manager: str, *, crash: bool = False) -> None:
                         if crash:
                             os.kill(os.getpid(), signal.SIGKILL)
                         kv.transact(add_square, job)
-                except Exception as error:  # noqa: BLE001 - no failure of a job may end the worker
+                except Exception as error:  # no failure of a job may end the worker
                     print(f"attempt {job.tries} at job {job.id} failed: {error}", flush=True)
 
 

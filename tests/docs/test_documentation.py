@@ -26,8 +26,7 @@ PAGES: Final = [
 ]
 SLOW: Final = ("docs/operating/load-testing.md", "docs/guide/testing.md")
 SETTINGS: Final = {
-    "docs/guide/import-export.md": "ZKV_NODES=1",  # these pages do not depend on the size of the cluster
-    "docs/guide/ordered-keys.md": "ZKV_NODES=1",
+    "docs/guide/import-export.md": "ZKV_NODES=1",  # this page does not depend on the size of the cluster
     "docs/operating/backup.md": "ZKV_SHARDS=16",  # these pages start several clusters
     "docs/operating/file-backup.md": "ZKV_SHARDS=16",
     "docs/operating/security.md": "ZKV_SHARDS=16",
@@ -74,6 +73,7 @@ def test_no_code_is_left_out(page: str) -> None:
     commands += [f"{module}.py" for module in re.findall(r"(?:--settings|from) (\w+)", " ".join(commands))]
     commands += [f"{module}.py" for module in re.findall(r"(?:celery -A|--app|uvicorn) (\w+)", " ".join(commands))]
     commands += [f"{module}.py" for module in re.findall(r'(?:ROOT_URLCONF = "|DJANGO_SETTINGS_MODULE=)(\w+)', text)]
+    commands += [f"{module}.py" for module in re.findall(r"(?m)^from (\w+) import ", text)]
     files = [block.file for block in blocks if block.kind == "python" and block.file]
     assert not [file for file in files if not any(file in command for command in commands)], "no command runs this"
 

@@ -1,4 +1,4 @@
-"""Tests of queues, caches and mirrors, and of the notebook in docs/guide/recipes.md."""
+"""Tests of queues, caches and mirrors, of the notebook in docs/guide/recipes.md, and of merging a saved queue."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from nbclient import NotebookClient
 from nbformat import v4
 
 from tests.docs.pages import blocks_of
+from tests.docs.runner import run_python
 from tests.process.support import STEADY, WAIT_S, environment, eventually, marked_processes
 from zkv import AsyncClient, Client, ClosedError, LocalCluster, LockLost, OutOfMemory, UsageError
 from zkv.client.recipes import cache_keys, caching
@@ -90,6 +91,16 @@ def test_notebook_renders_html_and_leaks_no_process(tmp_path: Path) -> None:
     for html, part in zip(shown, ("<progress", "healthy", "<td>server1", "Ada"), strict=True):
         assert part in html
     eventually(lambda: marked_processes().keys() <= before, "all processes have exited")
+
+
+def test_loop_in_the_reference_moves_saved_jobs_behind_the_new_ones() -> None:
+    loop = next(block.text for block in blocks_of("docs/reference/backups.md") if "rescue" in block.text)
+    with LocalCluster(1, 1, **STEADY) as cluster, cluster.client() as kv, cluster.client(namespace="rescue") as rescue:
+        kv.queue("mail").put("new")
+        rescue.queue("mail").put_many(["first saved", "second saved"])
+        run_python("-c", loop, ZKV_MANAGER=cluster.manager)
+        assert [job.value for job in kv.queue("mail").take_many(5)] == ["new", "first saved", "second saved"]
+        assert not any(rescue.queue("mail").counts().values())
 
 
 def test_queue_delivers_each_job_once_during_node_crashes() -> None:
