@@ -33,7 +33,8 @@ in the current directory instead, and only the cluster is removed afterwards.
 
 Commands and clients that name no cluster use the scratch cluster, also after `zkv stop` and `zkv start`. Variables with
 cluster settings, such as ZKV_SHARDS, still apply. Those that name an address or a file, such as ZKV_MANAGER and
-ZKV_BACKUP_DIR, do not. A program that names a cluster itself, or that overwrites these variables, is not redirected.
+ZKV_BACKUP_DIR, do not. A program that names a cluster itself, or that overwrites or removes these variables, is not
+redirected. For example, tox removes them unless it has `pass_env = ZKV_*, REDIS_URL`.
 
 With a gateway, REDIS_URL holds its address, without a password. The port changes at a restart, unless you give
 --gateway-port. Without a gateway, an inherited REDIS_URL is replaced by an address at which nothing listens. To keep
@@ -198,11 +199,12 @@ def _run(command: Sequence[str], environment: Mapping[str, str]) -> int:
 
 
 def _run_shell(directory: Path, environment: Mapping[str, str]) -> int:
+    from zkv.cli.commands.scratch_jobs import ending_jobs
     from zkv.cli.commands.scratch_shell import prepare_shell
     from zkv.cli.common.child_command import SignalForwarder, start_child, wait_for_status
 
     command, shell_environment = prepare_shell(directory, environment)
-    with SignalForwarder(as_hangup=True) as signals:
+    with SignalForwarder(as_hangup=True) as signals, ending_jobs():
         shell = start_child(command, shell_environment, directory)
         signals.forward_to(shell)
         return wait_for_status(shell)

@@ -25,6 +25,7 @@ BOOT_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 _CANNOT_SYNC: Final = (errno.EINVAL, errno.EBADF, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
 _CLOCK_REALTIME_COARSE: Final = 5
+_PR_SET_CHILD_SUBREAPER: Final = 36
 _PR_SET_PDEATHSIG: Final = 1
 _SIOCGIFFLAGS: Final = 0x8913
 _SIOCGIFADDR: Final = 0x8915
@@ -285,6 +286,25 @@ def die_with(parent_pid: int) -> Callable[[], None] | None:
             os._exit(1)
 
     return arm
+
+
+def adopt_orphans() -> None:
+    """Make this process the parent of its descendants whose own parent exits. Does nothing if that is unsupported."""
+    with suppress(ImportError, OSError, AttributeError):
+        import ctypes
+
+        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def running_children() -> list[int]:
+    """Return the pids of the children of this process that have not exited, or an empty list without /proc."""
+    children = []
+    for pid in all_pids():
+        # The state and the parent's pid follow the name, which is in parentheses and may contain anything.
+        fields = (_read_proc(f"{pid}/stat") or "").rpartition(")")[2].split()
+        if fields and fields[0] not in ("Z", "X") and int(fields[1]) == os.getpid():
+            children.append(pid)
+    return children
 
 
 def start_time_of(pid: int) -> str | None:

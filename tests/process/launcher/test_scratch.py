@@ -171,7 +171,7 @@ def test_shell_removes_restarted_and_further_clusters_and_its_jobs(variables, te
         {ZKV} put color green > /dev/null && {ZKV} stop > /dev/null && {start} > /dev/null
         {ZKV} get color --raw; echo
         {start} --run-dir second/run > /dev/null
-        sleep 1000 & echo $!
+        (sleep 1000 & echo $!; wait) > job & until [ -s job ]; do sleep 0.1; done; cat job
         {print_launcher} < run/cluster.json
         {print_launcher} < second/run/cluster.json
         exit 4
@@ -195,6 +195,8 @@ def test_shell_on_a_terminal_survives_ctrl_c_and_leaves_the_users_files_alone(va
         terminal.expect("(scratch) ")
         terminal.type("zkv incr visits\n")
         terminal.expect("visits, 1")
+        terminal.type("suspend; export ZKV_MANAGER=db1\n")
+        terminal.expect("(scratch, ZKV_MANAGER has changed) ")
         terminal.type("(sh -c 'echo $$ is wait\"\"ing; exec sleep 1000'; true) &\n")
         grandchild = int(terminal.expect(" is waiting\r").split()[-1])
         terminal.type("exit 5\n")
@@ -205,11 +207,14 @@ def test_shell_on_a_terminal_survives_ctrl_c_and_leaves_the_users_files_alone(va
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_signal_ends_the_shell_on_a_terminal(number, variables, temporary):
+def test_signal_ends_the_shell_on_a_terminal_and_its_jobs(number, variables, temporary):
     with on_terminal("--no-start", **variables) as (process, terminal):
         terminal.expect("(scratch) ")
+        terminal.type("""sh -c 'trap "" HUP; echo 0 $$ is wait""ing; exec sleep 1000' &\n""")
+        job = int(terminal.expect(" is waiting").split()[-1])
         process.send_signal(number)
         assert process.wait(WAIT_S) == 128 + signal.SIGHUP
+    assert gone(job)
     assert is_empty(temporary)
 
 

@@ -28,6 +28,7 @@ zkv-launch:
 
 zkv scratch:
     scratch_shell    its environment and its shell
+    scratch_jobs     ends the background jobs of that shell
 
 zkv-bench:
     chaos            campaign

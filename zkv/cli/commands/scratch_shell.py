@@ -23,25 +23,8 @@ _EMPTIED: Final = (SECRET_ENV, SECRET_TEXT_ENV, "ZKV_BACKUP_DIR", "ZKV_BIND", "Z
 
 _STARTUP: Final = r"""
 unset BASH_ENV PROMPT_COMMAND
-PS1='(scratch) \$ '
-
-_zkv_signal_jobs() {
-    local pid
-    for pid in $(jobs -p); do
-        kill -$1 -- -$pid || kill -$1 $pid  # a job has its own process group only on a terminal
-    done
-}
-
-_zkv_end_jobs() {
-    local tenths
-    _zkv_signal_jobs TERM
-    for tenths in {1..50}; do
-        [[ -z $(jobs -rp) ]] && return
-        sleep 0.1
-    done
-    _zkv_signal_jobs KILL
-}
-trap '_zkv_end_jobs 2> /dev/null' EXIT
+PS1='(scratch$([[ $ZKV_MANAGER == zkv:// ]] || echo ", ZKV_MANAGER has changed")) \$ '
+enable -n suspend  # nothing could resume this shell
 """
 """What the shell runs instead of the user's start-up files, which often export the address of a real cluster."""
 
