@@ -552,8 +552,9 @@ def headline() -> str:
 
     caption = (
         f"In these {link('everyday calls', 'everyday-calls')}, both stores log each write and wait for three copies. "
-        "Redis is called through redis-py. The last two columns divide the rate of zkv by that of Redis, so zkv is "
-        "faster where the figure is above 1. It gains with many asyncio tasks, whose calls its client sends together."
+        "Redis is called through redis-py. The rates are those of one caller. The last two columns divide the rate of "
+        "zkv by that of Redis, so zkv is faster where the figure is above 1. zkv does better with many asyncio tasks, "
+        "because its client sends their calls together."
     )
     head = ["call", "zkv, per second", "Redis, per second", *(f"zkv / Redis, {CALLERS[k]}" for k in ("one", "tasks"))]
     rates = table(head, (call_row(call, ("one", "tasks")) for call in HEADLINE_CALLS))
@@ -565,7 +566,7 @@ def headline() -> str:
         f"linearizable. One caller then reads {number(median(reads[cached]))} keys per second, which is "
         f"{relative(reads, cached, redis_cached)} times as many as with redis-py's own cache. This suits only keys "
         "that rarely change: if 5 % of the calls write to them, the caller makes only "
-        f"{number(median(mixed[cached]))} calls per second.",
+        f"{number(median(mixed[cached]))} calls per second, because each write waits for the caches.",
         f"In a typical {link('failover', 'failover')}, writes to the failed node's keys pause for {crash} ms after a "
         f"crash, and for {stop} ms if the node stops responding.",
     )
