@@ -20,7 +20,7 @@ expire       Write the keys again, with TTLs that end in the same second, and wa
 For each phase, the script reports the longest call of each client, the longest step of a node in processor time, and
 the peak resident memory of the largest node. Steps in which Python resized the shard's dict are reported separately. It
 exits with status 1 if a client got an error or a wrong value, and with 3 if another step took longer than 50 ms.
-
+A missing key counts as a wrong value, unless its namespace was subject to eviction between its put and the read.
 
 \b
     python experiments/memory/large_shard.py
@@ -49,7 +49,7 @@ from experiments.shared.healing import LOOK_S, wait_healthy
 from experiments.shared.progress import announced, steps
 from experiments.shared.record import experiment, record
 from experiments.shared.verdict import conclude
-from tests.support.load import Load, loaded
+from tests.support.load import Load, Period, loaded
 from tests.support.memory_workloads import peak_bytes
 from tests.support.processes import Children
 from zkv import Client
@@ -60,6 +60,7 @@ from zkv.dump.dumping import dump
 from zkv.launcher.ports import HOST
 from zkv.launcher.processes import python_command
 from zkv.runtime.client.admin_link import AdminLink
+from zkv.runtime.client.admin_namespaces import NamespaceAdmin
 
 KEYS: Final = 1_000_000
 PREFIX: Final = "key:"
@@ -107,6 +108,10 @@ class Testbed:
         self._written = 0
         """The number of different keys that have been written."""
         self._add_s = 0.0
+        self.limit_evictions: list[Period] = []
+        """When the nodes could evict any key."""
+        self.quota_evictions: list[Period] = []
+        """When they could evict the keys of the large namespace."""
 
     def start_node(self, name: str) -> None:
         """Start a node, which recovers its WAL if it has run before."""
@@ -166,19 +171,23 @@ class Testbed:
         wait_healthy(self._link, timeout_s=PHASE_S)
 
     def quota(self, kv: Client) -> None:
-        self._link.ask("namespace-set", name=NAMESPACE, quota_bytes=2 * self._largest("bytes"), eviction="lru")
+        self._set_policy(quota_bytes=2 * self._largest("bytes"), eviction="lru")
         self._wait(lambda: self._usage()["keys"] > 0, "count the namespace")
 
     def quota_evict(self, kv: Client) -> None:
-        self._link.ask("namespace-set", name=NAMESPACE, quota_bytes=self._usage()["bytes"])
+        began_s = time.monotonic()
+        self._set_policy(quota_bytes=self._usage()["bytes"])
         self._write_until_evicted(kv)
-        self._link.ask("namespace-set", name=NAMESPACE, quota_bytes=None, eviction=None)
+        self._set_policy(quota_bytes=None, eviction=None)
+        self.quota_evictions.append(Period(began_s, time.monotonic()))
 
     def limit_evict(self, kv: Client) -> None:
         limit_bytes = int(self._largest("bytes") / EVICT_AHEAD_THRESHOLD)
-        self._link.change_settings({"memory_limit_bytes": limit_bytes, "eviction": "lru"})
+        began_s = time.monotonic()
+        self._set_settings(memory_limit_bytes=limit_bytes, eviction="lru")
         self._write_until_evicted(kv)
-        self._link.change_settings({"memory_limit_bytes": 0, "eviction": "none"})
+        self._set_settings(memory_limit_bytes=0, eviction="none")
+        self.limit_evictions.append(Period(began_s, time.monotonic()))
 
     def flush(self, kv: Client) -> None:
         deleted, is_whole = kv.flush(PREFIX), self._written == self._keys
@@ -192,10 +201,24 @@ class Testbed:
         time.sleep(max(0.0, due_s - time.monotonic()))
         self._wait(self._is_empty, "delete the expired keys")
 
+    def _set_policy(self, **changes: object) -> None:
+        """Change the policy of the large namespace, and wait until all nodes have applied it."""
+        unconfirmed = NamespaceAdmin(self._link, PHASE_S).change(NAMESPACE, changes)
+        if unconfirmed:
+            raise click.ClickException(f"{', '.join(unconfirmed)} did not confirm the policy {changes}")
+
+    def _set_settings(self, **changes: object) -> None:
+        """Change settings of the cluster, and wait until all nodes that are up have applied them."""
+        self._link.change_settings(changes)
+        self._wait(self._has_settings, "apply the settings")
+
+    def _has_settings(self) -> bool:
+        return all(node["has_settings"] for node in self._link.status()["nodes"] if node["state"] == "up")
+
     def _write_until_evicted(self, kv: Client) -> None:
         """Write a tenth more keys, and wait until about as many have been evicted."""
         evicted, count = self._evicted(), max(STEP, self._keys // EVICTED_DIVISOR)
-        time.sleep(SETTLE_S)  # the nodes learn of the new limit
+        time.sleep(SETTLE_S)  # the nodes see which keys are in use
         fill(kv, range(self._written, self._written + count), self._value_bytes)
         self._written += count
         self._wait(lambda: self._evicted() - evicted >= count // 2, "evict keys")
@@ -280,7 +303,9 @@ def measure(
                 phases = [bed.run(name, kv) for name in steps("phase", in_order)]
         timed_steps = bed.steps()
     figures = [figures_of(phase, load, timed_steps, other) for phase in phases]
-    return {"phases": figures, "errors": load.errors + other.errors, "lost": load.lost + other.lost}
+    lost = load.lost_except_evicted(bed.limit_evictions + bed.quota_evictions)
+    lost += other.lost_except_evicted(bed.limit_evictions)
+    return {"phases": figures, "errors": load.errors + other.errors, "lost": lost}
 
 
 @experiment(__doc__)

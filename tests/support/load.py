@@ -11,9 +11,20 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
+from typing import NamedTuple
 
 from tests.support.processes import working
 from zkv import Client, ZkvError
+
+
+class Period(NamedTuple):
+    """The time between two readings of the monotonic clock."""
+
+    began_s: float
+    ended_s: float
+
+    def overlaps(self, other: Period) -> bool:
+        return self.began_s <= other.ended_s and other.began_s <= self.ended_s
 
 
 class Written:
@@ -24,9 +35,14 @@ class Written:
     def __init__(self) -> None:
         self._newest: dict[str, str] = {}
         self._unsure: dict[str, set[str]] = {}
+        self._put_s: dict[str, float] = {}
+        """When the last acknowledged put of each key began."""
+        self.misses: list[Period] = []
+        """For each read that found no value, the period in which the key has disappeared."""
 
     def put(self, kv: Client, key: str, value: str) -> None:
         """Put a value, and remember the outcome. Raises ZkvError."""
+        began_s = time.monotonic()
         try:
             kv.put(key, value)
         except ZkvError as error:
@@ -34,14 +50,21 @@ class Written:
                 self._unsure.setdefault(key, set()).add(value)
             raise
         self._newest[key] = value
+        self._put_s[key] = began_s
 
     def lost(self, kv: Client, *keys: str) -> int:
-        """Count the given keys (by default all) that have a wrong value. Raises ZkvError."""
+        """Count the given keys (by default all) that have a wrong value or none. Raises ZkvError."""
         names = keys or tuple(self._newest)
-        return sum(
-            key in self._newest and value != self._newest[key] and value not in self._unsure.get(key, ())
-            for key, value in zip(names, kv.mget(names), strict=True)
-        )
+        found = dict(zip(names, kv.mget(names), strict=True))
+        read_s = time.monotonic()
+        wrong = [key for key, value in found.items() if not self._may_have(key, value)]
+        self.misses += [Period(self._put_s[key], read_s) for key in wrong if found[key] is None]
+        return len(wrong)
+
+    def _may_have(self, key: str, value: object) -> bool:
+        if key not in self._newest:  # no put has been acknowledged
+            return True
+        return value == self._newest[key] or value in self._unsure.get(key, ())
 
 
 @dataclass
@@ -52,8 +75,10 @@ class Report:
     """(when it began, how long it took) of each call, in seconds."""
     errors: list[str] = field(default_factory=list)
     lost: int = 0
-    """Reads that returned a wrong value."""
+    """Reads that returned a wrong value or none."""
     acknowledged: int = 0
+    misses: list[Period] = field(default_factory=list)
+    """See `Written.misses`. They are included in `lost`."""
 
 
 class Load:
@@ -74,6 +99,12 @@ class Load:
     @property
     def lost(self) -> int:
         return sum(report.lost for report in self._reports)
+
+    def lost_except_evicted(self, evictions: Sequence[Period]) -> int:
+        """Return `lost` without the keys that may have disappeared in a period in which the nodes could evict them."""
+        misses = (miss for report in self._reports for miss in report.misses)
+        evicted = [miss for miss in misses if any(map(miss.overlaps, evictions))]
+        return self.lost - len(evicted)
 
     @property
     def acknowledged(self) -> int:
@@ -116,4 +147,5 @@ def _work(end: Connection, manager: str, prefix: str, pace_s: float, namespace: 
             number += 1
         end.recv()
         look(kv)
+    report.misses = written.misses
     end.send(report)
