@@ -3,11 +3,13 @@
 import pytest
 
 from tests.scenario.memory.quota_cluster import QuotaCluster
+from zkv.core import operations
 from zkv.core.client.routing import BATCH_OPS
 from zkv.core.node.memory import evictor, quota
 from zkv.core.node.memory.evictor import Evictor
 from zkv.core.node.memory.memory_limit import WRITE_THRESHOLD
 from zkv.core.node.serving import bulk_puts
+from zkv.core.protocol import wire
 from zkv.sim.processes import NodeProcess
 
 NAME, VALUE = "cache", b"v" * 16
@@ -16,11 +18,11 @@ SLICE, ROWS, KEYS = 16, 64, 2000
 
 
 class CountingCluster(QuotaCluster):
-    """One node, and the greatest number of keys that one of its steps has evicted."""
+    """One node by default, and the greatest number of keys that one step has evicted."""
 
     def __init__(self, **settings):
         self.most_evicted = 0
-        super().__init__(nodes=1, replicas=1, **settings)
+        super().__init__(**{"nodes": 1, "replicas": 1} | settings)
 
     def step_process(self, process):
         before = process.core.state.stats.evicted if isinstance(process, NodeProcess) else None
@@ -34,11 +36,26 @@ class CountingCluster(QuotaCluster):
         if limited_by == "quota":
             self.set_policy(NAME, self.size_of(NAME), "lru")
         else:
-            storage = self.cores[0].state.storage
-            storage.own_limit_bytes = int(storage.used_bytes / WRITE_THRESHOLD)
-            self.cores[0].memory.apply_settings()
+            for core in self.cores:
+                storage = core.state.storage
+                storage.own_limit_bytes = int(storage.used_bytes / WRITE_THRESHOLD)
+                core.memory.apply_settings()
             self.advance(300)
         return keys
+
+
+class StarvedCluster(CountingCluster):
+    """One shard on two nodes. After each of its steps, the primary waits `starved_ms` for a processor."""
+
+    def __init__(self):
+        self.starved_ms = 0.0
+        super().__init__(nodes=2, replicas=2, shards=1, eviction="lru", suspect_ms=10_000, dead_ms=20_000)
+
+    def step_process(self, process):
+        super().step_process(process)
+        if self.starved_ms and isinstance(process, NodeProcess) and process.core.primary.active:
+            process.pause()
+            self.clock.after(self.starved_ms, process.resume)
 
 
 @pytest.fixture(autouse=True)
@@ -65,6 +82,18 @@ def test_put_evicts_for_itself_when_its_wait_ends(monkeypatch):
     keys = cluster.write(NAME, ROWS, ROWS, value=VALUE)
     assert len(cluster.existing(keys)) == ROWS
     assert cluster.most_evicted > SLICE
+
+
+@pytest.mark.parametrize("limited_by", ["quota", "memory limit"])
+def test_put_that_has_waited_is_executed_by_a_primary_whose_lease_ends_before_each_step(limited_by):
+    """A lease is requested in one step and granted in the next. It has ended when the third begins."""
+    cluster = StarvedCluster()
+    cluster.fill_cache(limited_by)
+    cluster.starved_ms = 0.6 * cluster.settings.lease_ms
+    keys = [cluster.key(NAME) for _ in range(2 * SLICE)]
+    call = cluster.ask(cluster.client("client2"), operations.PUT, keys, [VALUE] * len(keys), timeout_ms=60_000)
+    assert not call.failures
+    assert set(call.columns()[2]) == {wire.OK}
 
 
 def test_put_that_overwrites_keys_does_not_wait():

@@ -8,6 +8,9 @@ In a full cache, each new key needs an eviction. While expiry is behind, each ke
 2. The writes of all clients share one stream to each backup, and would wait there behind the puts and the deletes. The
    request therefore waits until the backups have nearly caught up with the previous one. Small requests pass it.
 
+A put that has waited also waits for a lease. Deferred requests are resumed before a step reads its grants, so a node
+that gets little processor time often lacks one just then. It would refuse the put, and defer the retry in the same way.
+
 The wait decides nothing. When it ends, the request is admitted like any other, and evicts whatever it still needs.
 """
 
@@ -95,6 +98,8 @@ class BulkPuts:
             # Frames have queued up behind the previous put and its deletes, so this step is left to them.
             self._take_step(self.primary.counter)
             return True
+        if self._lacks_lease(shards):
+            return True
         if growth is not None and self._evicts_for(growth):
             return True
         if self._has_lagging_backup(shards, self._counter):
@@ -115,6 +120,10 @@ class BulkPuts:
             fits_node = self.memory.will_have_room(growth.memory_bytes, frozenset())
             return fits_node and quota.evicts_in_ticks_for(growth.quota_bytes)
         return self.memory.evicts_in_ticks_for(growth.memory_bytes)
+
+    def _lacks_lease(self, shards: Sequence[int]) -> bool:
+        """Return whether this node is still the primary of `shards`, but would refuse a put until the next grant."""
+        return self.primary.active.issuperset(shards) and not self.primary.covers(shards)
 
     def _has_lagging_backup(self, shards: Sequence[int], counter: int) -> bool:
         """Return whether writes up to `counter` are in a backlog. Later writes do not count, so the wait ends."""
