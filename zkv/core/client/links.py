@@ -164,7 +164,7 @@ class Link:
         """
         sent_ms, replied_ms = self.last_large
         if attempt.large and sent_ms <= attempt.sent_ms:
-            return replied_ms + attempt.timeout_ms
+            return max(replied_ms, attempt.sent_ms) + attempt.timeout_ms
         return attempt.sent_ms + attempt.timeout_ms
 
     def record_clock(self, sent_ms: float, node_ms: float, now_ms: float) -> None:
