@@ -27,8 +27,6 @@ pytestmark = pytest.mark.process
 
 EXAMPLE_PAGES = "*.md", ":!docs/reference/api.md", ":!docs/reference/integrations.md"
 """The generated pages have signatures, and examples that run as docstrings."""
-SCRATCH = re.compile(r'^(?:\$ unset [\w ]+\n)?\$ .*cd "\$(?:\(mktemp -d\)|OLDPWD)".*\n', re.MULTILINE)
-"""The lines that enter and leave a scratch directory. A page that differs only in these need not run twice."""
 ONLY_DATA_IS_SAFE = (
     "docs/operating/running.md",
     "any one of 2 zones can fail safely; …",
@@ -79,8 +77,7 @@ def is_todays_page(release, page):
 
 
 def code_in(blocks):
-    code = [(block.kind, SCRATCH.sub("", block.text)) for block in blocks if block.kind != "text" and not block.not_run]
-    return [(kind, text) for kind, text in code if text]
+    return [(block.kind, block.text) for block in blocks if block.kind != "text" and not block.not_run]
 
 
 def is_todays_example(release, name):
@@ -126,6 +123,7 @@ def manuals(tmp_path_factory):
         for file, _, _ in CORRECTIONS.get(release, ()):
             (root / file).write_text(text_of(release, file), encoding="utf-8")
         (root / "zkv").rename(root / ".zkv")  # so that no example imports it
+        (root / "launch").symlink_to(ROOT / "launch")  # the README runs its script, which is part of today's code
     return roots
 
 
