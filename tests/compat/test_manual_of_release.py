@@ -123,7 +123,8 @@ def manuals(tmp_path_factory):
         for file, _, _ in CORRECTIONS.get(release, ()):
             (root / file).write_text(text_of(release, file), encoding="utf-8")
         (root / "zkv").rename(root / ".zkv")  # so that no example imports it
-        (root / "launch").symlink_to(ROOT / "launch")  # the README runs its script, which is part of today's code
+        (root / "launch").mkdir(exist_ok=True)
+        (root / "launch/launch.py").symlink_to(ROOT / "launch/launch.py")  # the README runs it as part of today's code
     return roots
 
 
