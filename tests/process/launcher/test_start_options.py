@@ -70,6 +70,13 @@ def fill(kv):
         kv.put(f"key{number}", bytes(100_000))
 
 
+def evicts(cluster):
+    """The values are small, because a node that holds only a few may be the primary of none, and then cannot evict."""
+    for number in range(1000):
+        cluster.kv.put(f"key{number}", bytes(10_000))
+    return cluster.kv.count() < 1000
+
+
 def respawns(cluster):
     cluster.launch("kill", "server1")
     return eventually(lambda: cluster.processes()["nodes"][0]["up"], "server1 is replaced")
@@ -229,7 +236,7 @@ ROWS = {
     "--loss-grace 1": INEFFECTIVE,
     "--memory-limit 2MiB": refuses(OutOfMemory, fill),
     "--eviction lru": INEFFECTIVE,
-    "--eviction lru --memory-limit 2MiB": lambda cluster: fill(cluster.kv) or cluster.kv.count() < 101,
+    "--eviction lru --memory-limit 2MiB": evicts,
     "--overflow disk": REFUSED,
     "--overflow disk --memory-limit 2MiB": lambda cluster: fill(cluster.kv) or cluster.kv.count() == 101,
     "--watch-history 1MiB": has(history_bytes=2**20),
