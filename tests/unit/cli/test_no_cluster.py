@@ -18,6 +18,7 @@ from zkv.runtime.client import discovery
 NEED_NO_CLUSTER = (
     "start",
     "launch start",
+    "scratch",
     "completion",
     "manager",
     "bench campaign",
