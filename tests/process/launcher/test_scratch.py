@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.support import STEADY, WAIT_S, as_flags, environment, eventually, gone
+from tests.process.support import STEADY, WAIT_S, as_flags, environment, eventually, gone, is_up
 from zkv import LocalCluster
 from zkv.launcher.files.rundir import RunDir
 
@@ -181,6 +181,13 @@ def test_shell_removes_restarted_and_further_clusters_and_its_jobs(variables, te
     assert (color, len(pids), done.returncode) == ("green", 3, 4), done
     assert all(gone(int(pid)) for pid in pids)
     assert is_empty(temporary)
+
+
+def test_shell_spares_the_jobs_of_the_shell_that_it_replaces(variables):
+    line = f"sleep 1000 > /dev/null & echo $!; exec {ZKV} scratch --no-start < /dev/null"
+    job = int(subprocess.check_output(["bash", "-c", line], env=environment(**variables)))
+    assert is_up(job)
+    os.kill(job, signal.SIGKILL)
 
 
 def test_shell_on_a_terminal_survives_ctrl_c_and_leaves_the_users_files_alone(variables, temporary):

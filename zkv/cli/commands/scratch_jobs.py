@@ -24,20 +24,21 @@ _POLL_S: Final = 0.02
 @contextmanager
 def ending_jobs() -> Iterator[None]:
     """After the block, end the processes that its children have left in this session."""
+    earlier = set(running_children())  # after `exec zkv scratch`, these are the jobs of the user's own shell
     adopt_orphans()
     try:
         yield
     finally:
-        _signal_jobs(signal.SIGTERM)
-        _signal_jobs(signal.SIGKILL)
+        _signal_jobs(signal.SIGTERM, earlier)
+        _signal_jobs(signal.SIGKILL, earlier)
 
 
-def _signal_jobs(number: int) -> None:
+def _signal_jobs(number: int, spared: set[int]) -> None:
     """Send each job one signal, and wait for their exit. The children of a job become jobs when it exits."""
     signalled: set[int] = set()
     deadline_s = time.monotonic() + _GRACE_S
     while time.monotonic() < deadline_s:
-        jobs = {pid for pid in running_children() if _is_in_this_session(pid)}
+        jobs = {pid for pid in running_children() if _is_in_this_session(pid)} - spared
         if not jobs:
             return
         for pid in jobs - signalled:
