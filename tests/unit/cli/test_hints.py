@@ -62,7 +62,7 @@ def unknown_words(arguments):
     options = {
         name for parameter in command.get_params(context) for name in (*parameter.opts, *parameter.secondary_opts)
     }
-    return [word for word in words if word.startswith("--") and word not in options]
+    return [word for word in words if word.startswith("--") and word not in {"--", *options}]
 
 
 def test_no_message_names_a_program_in_place_of_zkv():
