@@ -24,7 +24,6 @@ Examples:
   zkv put greeting hello
   zkv get greeting
   zkv stop
-  zkv scratch              try commands on a temporary cluster
 
 Run `zkv COMMAND --help` for the options, examples and exit statuses of a command. The options that
 select a cluster (--manager, --namespace, --secret), --timeout and --json can come before or after it.
