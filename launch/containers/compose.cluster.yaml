@@ -25,6 +25,7 @@ x-node: &node
     secret: {condition: service_completed_successfully}
   healthcheck:
     test: bash -c 'true < /dev/tcp/$$HOSTNAME/5560'
+    start_period: 10m  # that of the image, which podman does not apply to another test
 
 services:
   secret:  # creates the cluster's secret if it is missing, and derives that of the applications
@@ -69,6 +70,7 @@ services:
     depends_on: [manager]
     healthcheck:
       test: bash -c 'true < /dev/tcp/127.0.0.1/6379'
+      start_period: 10m
 
 volumes:
   secret:

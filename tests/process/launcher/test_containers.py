@@ -122,6 +122,18 @@ def test_compose_stops_the_manager_before_the_nodes_and_keeps_the_projects_apart
     assert set(services["manager"]["depends_on"]) == {name for name in services if name.startswith("node")}
 
 
+@pytest.mark.parametrize("file", ["launch/containers/compose.cluster.yaml", "examples/shop/compose.yaml"])
+def test_each_health_check_of_a_compose_file_has_a_start_period(file):
+    """Without one, `up --wait` can report a service as unhealthy while it starts."""
+    import yaml
+
+    services = yaml.safe_load((ROOT / file).read_text())["services"]
+    checks = [service.get("healthcheck", {}) for service in services.values()]
+    own_checks = [check for check in checks if "test" in check]
+    assert own_checks
+    assert all("start_period" in check for check in own_checks)
+
+
 def test_containerfile_at_its_earlier_place_is_a_copy():
     """A symbolic link would be a text file in a checkout on Windows."""
     assert (ROOT / "launch/kubernetes/Containerfile").read_text() == (FOLDER / "Containerfile").read_text()
