@@ -17,7 +17,7 @@ from textwrap import fill
 from typing import Any, Final
 
 sys.path.insert(0, str(Path(__file__).parents[1]))  # import from this repository, not from an installed zkv
-from experiments.shared.percentiles import RunTooShort, publishable
+from experiments.shared.percentiles import MIN_RUN_S, RunTooShort, publishable
 from experiments.shared.record import ROOT, recorded
 
 TEMPLATE: Final = ROOT / "docs" / "tools" / "benchmarks_page.txt"
@@ -320,7 +320,7 @@ def overload() -> str:
     lines = lines_of("contention", part="overload", workload="order")
     rows = [
         [
-            line["mode"],
+            f"{line['callers'][1]:,} {line['mode']}",
             ratio(line["overloaded"]["per_s"] / line["normal"]["per_s"]),
             f"{sum(line['overloaded']['failures'].values()):,}",
             f"{line['overloaded']['unknown']:,}",
@@ -328,9 +328,9 @@ def overload() -> str:
         for line in lines
     ]
     text = (
-        "In the next table, {callers[1]} callers have a timeout of {timeout_s:g} s, in which only some of them can "
-        "commit. Each transaction stores an order, a job and an event. The rate of commits is divided by that of "
-        "{callers[0]} callers with the default timeout."
+        "In the next table, there are so many callers that only some of them can commit within their timeout of "
+        "{timeout_s:g} s. Each transaction stores an order, a job and an event. The rate of commits is divided by that "
+        "of {callers[0]} callers with the default timeout."
     ).format(**lines[-1])
     return f"{paragraph(text)}\n\n{table(['callers', 'relative rate', 'failed calls', 'with `outcome_unknown`'], rows)}"
 
@@ -469,7 +469,8 @@ def backup_delay() -> str:
     line = recorded("backup_delay")[-1]
     method = paragraph(
         f"Three nodes keep two replicas of {line['keys']:,} keys with a WAL. {line['writers']} asyncio tasks overwrite "
-        f"random keys, and each waits for {line['think_ms']:g} ms on average between its writes."
+        f"random keys, and each waits for {line['think_ms']:g} ms on average between its writes. A backup that "
+        f"takes less than {MIN_RUN_S:g} s is repeated."
     )
     rows = []
     for label, phase in (("without a backup", line["baseline"]), ("during a backup", line["backup"])):

@@ -1,8 +1,8 @@
 """Measure how long a backup of a million keys delays the writes of 100 writers.
 
 Three nodes keep two replicas with a WAL. The writers are asyncio tasks of one client. Each overwrites random keys, one
-at a time, and waits for a random time between them. `zkv admin backup` runs in a process of its own. The writers then
-continue for as long without a backup, which is the baseline.
+at a time, and waits for a random time between them. `zkv admin backup` runs in a process of its own, and is repeated
+until ten seconds have passed. The writers then continue for as long without a backup, which is the baseline.
 
 \b
     python experiments/latency/backup_delay.py
@@ -29,6 +29,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.filling import fill, key_of, value_of
+from experiments.shared.percentiles import MIN_RUN_S
 from experiments.shared.progress import announced
 from experiments.shared.record import ROOT, experiment, record
 from experiments.shared.verdict import conclude
@@ -76,10 +77,15 @@ async def measure(manager: str, directory: Path, keys: int, think_ms: float) -> 
         if (saved := json.loads(output)["keys"]) != keys:
             raise click.ClickException(f"the backup has {saved} keys instead of {keys}")
 
+    def keep_backing_up() -> None:
+        until_s = time.monotonic() + MIN_RUN_S
+        while time.monotonic() < until_s:
+            back_up()
+
     async with AsyncClient(manager, timeout_s=30) as kv:
         await write_during(kv, keys, think_ms, lambda: time.sleep(WARM_UP_S))
         gc.freeze()  # a full collection in this process would count as a delay
-        backup = await write_during(kv, keys, think_ms, back_up)
+        backup = await write_during(kv, keys, think_ms, keep_backing_up)
         baseline = await write_during(kv, keys, think_ms, lambda: time.sleep(min(backup["seconds"], MAX_BASELINE_S)))
     return {"backup": backup, "baseline": baseline}
 

@@ -21,9 +21,10 @@ shows the steady state. Processes get four times as long, so that each makes sev
 After each turn, the stored totals are checked. A rate is the median of the rounds, but a setup
 whose turns have taken twice their planned total gets no further round. Requests are counted by the nodes.
 
-The part `overload` gives 512 callers a timeout in which only some of them can commit, in turn with 32 callers that have
-the default timeout. After a failure, a caller pauses for a random time up to --pause. With 0, the failing calls alone
-can use all the processor time of the callers' process. This part has one round, because its turns are long.
+The part `overload` gives 512 callers a short timeout, in turn with 32 callers that have the default timeout. If no call
+fails, it doubles the 512 callers, up to 4,096. After a failure, a caller pauses for a random time up to --pause. With
+0, the failing calls alone can use all the processor time of the callers' process. This part has one round, because its
+turns are long.
 
 The part `namespaces` runs only if it is named. It compares the namespace `shop` with `{shop}`, which lives in one
 shard, and a gateway for `redis` with one for `{redis}`. By default, it gives the workload `enqueue` to 1, 32 and 100
@@ -74,7 +75,8 @@ PROCESS_TURNS: Final = 4
 """How many times as long the turns of processes are. Each must first learn by itself that a key is contended."""
 OVERLOADED_WORKLOADS: Final = ("batch", "order", "transfers")
 NORMAL_CALLERS: Final = 32
-OVERLOAD_CALLERS: Final = 512
+OVERLOAD_CALLERS: Final = (512, 1024, 2048, 4096)
+"""These are tried in order, because a faster machine needs more callers before a call fails."""
 OVERLOAD_TIMEOUTS: Final = 4
 """The length of a turn under overload, in timeouts."""
 
@@ -155,11 +157,14 @@ def by_callers(
 def overload(bed: Testbed, workload: str, mode: str, timeout_s: float, pause_s: float) -> list[str]:
     """Measure and record one workload under overload. Return the targets that it misses."""
     hurried = bed.zkv._replace(timeout_s=timeout_s)
-    setups = Setup(bed.zkv, mode, NORMAL_CALLERS), Setup(hurried, mode, OVERLOAD_CALLERS, pause_s)
-    normal, overloaded = in_turn(bed, workload, setups, OVERLOAD_TIMEOUTS * timeout_s, rounds=1).values()
+    for callers in OVERLOAD_CALLERS:
+        setups = Setup(bed.zkv, mode, NORMAL_CALLERS), Setup(hurried, mode, callers, pause_s)
+        normal, overloaded = in_turn(bed, workload, setups, OVERLOAD_TIMEOUTS * timeout_s, rounds=1).values()
+        if overloaded["failures"]:
+            break
     show(f"{workload}, {mode}, normal", normal, normal)
-    show(f"{workload}, {mode}, overloaded", overloaded, normal)
-    settings = {"timeout_s": timeout_s, "pause_s": pause_s, "callers": [NORMAL_CALLERS, OVERLOAD_CALLERS]}
+    show(f"{workload}, {mode}, {callers} callers", overloaded, normal)
+    settings = {"timeout_s": timeout_s, "pause_s": pause_s, "callers": [NORMAL_CALLERS, callers]}
     save("overload", workload, mode, **settings, normal=normal, overloaded=overloaded)
     return [f"{workload}, {mode}, overloaded: {text}" for text in targets.missed_under_overload(normal, overloaded)]
 
