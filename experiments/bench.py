@@ -1,6 +1,6 @@
 """Run the experiments, and then write the benchmarks page, the README's headline figures, the figures and the report.
 
-This is `make bench`. It takes about 80 minutes on two cores, and the machine must be otherwise idle. With NAMES,
+This is `make bench`. It takes 40 to 75 minutes on two cores, and the machine must be otherwise idle. With NAMES,
 only those experiments run. A failure does not stop the others; the summary at the end lists it, and the exit status
 is 1. The summary also lists the speed targets that were missed, which do not affect the exit status. An experiment that
 records nothing keeps its previous results.
@@ -36,13 +36,13 @@ class Script(NamedTuple):
     command: str
     """A script in experiments/ with its arguments."""
     expected_s: int
-    """How long it takes on two idle cores. Correct it from the summary, which shows it beside the actual time."""
+    """How long it takes on two slow, idle cores. The summary shows it beside the actual time."""
     timeout_s: int
 
 
 EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "throughput": [Script("speed/throughput.py --runs 5", 650, 1200)],
-    "calls": [Script("speed/calls.py", 230, 1000)],
+    "calls": [Script("speed/calls.py", 260, 1000)],
     "floor": [Script("speed/floor.py", 25, 120)],
     "latency": [Script("latency/latency.py", 100, 180)],
     "balancing": [Script("latency/balancing.py --runs 3", 110, 400)],
@@ -64,7 +64,7 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
         Script(
             "speed/contention.py --part callers --workload worker --workload lock --callers 32 --callers 512", 150, 400
         ),
-        Script("speed/contention.py --part overload --workload order", 30, 100),
+        Script("speed/contention.py --part overload --workload order", 40, 200),
     ],
     "failover": [
         Script("failures/failover.py --part trials --kills 9 --stops 3 --partitions 3", 90, 220),

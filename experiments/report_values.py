@@ -185,13 +185,13 @@ def cleanup(records: Records) -> Values:
 
 
 def balancing(records: Records) -> Values:
-    """Return the mean reads beside a slow node, and the longest reads beside a small one."""
+    """Return the mean reads beside a slow node, and the longest reads beside a busy one."""
     medians = records[-1]["medians"]
     return {
         "zkv": number(medians["zkv"]["slow"]["mean_ms"], "ms"),
         "random": number(medians["random"]["slow"]["mean_ms"], "ms"),
-        "hedged": number(medians["zkv_hedged"]["small"]["longest_ms"], "ms"),
-        "unhedged": number(medians["zkv"]["small"]["longest_ms"], "ms"),
+        "hedged": number(medians["zkv_hedged"]["busy"]["longest_ms"], "ms"),
+        "unhedged": number(medians["zkv"]["busy"]["longest_ms"], "ms"),
     }
 
 

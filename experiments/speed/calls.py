@@ -159,7 +159,7 @@ def missed_targets(name: str, callers: str, per_s: Rates) -> Iterator[str]:
 @click.option(
     "--nodes", type=click.IntRange(min=3), default=3, show_default=True, help="Only runs with 3 are recorded."
 )
-@announced(230)
+@announced(260)
 def main(calls: Sequence[str], kinds: Sequence[str], rounds: int, secret: bool, nodes: int) -> None:
     if missing := redis_servers.missing():
         raise click.ClickException(f"install {missing}")
