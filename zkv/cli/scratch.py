@@ -199,7 +199,7 @@ def _run(command: Sequence[str], environment: Mapping[str, str]) -> int:
 
 
 def _run_shell(directory: Path, environment: Mapping[str, str]) -> int:
-    from zkv.cli.commands.scratch_jobs import ending_jobs
+    from zkv.cli.commands.scratch_jobs import ending_jobs, reaping_orphans
     from zkv.cli.commands.scratch_shell import prepare_shell
     from zkv.cli.common.child_command import SignalForwarder, start_child, wait_for_status
 
@@ -207,4 +207,5 @@ def _run_shell(directory: Path, environment: Mapping[str, str]) -> int:
     with SignalForwarder(as_hangup=True) as signals, ending_jobs():
         shell = start_child(command, shell_environment, directory)
         signals.forward_to(shell)
-        return wait_for_status(shell)
+        with reaping_orphans(shell.pid):
+            return wait_for_status(shell)

@@ -84,6 +84,9 @@ def _run_dirs_in(path: Path) -> list[RunDir]:
 
 def main() -> None:
     """Run the remover of the directory that the first argument names."""
+    # A service manager sends these to all processes. The owner then exits, and the remover must still do its work.
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)
     path = Path(sys.argv[1])
     sys.stdin.buffer.read()
     for run_dir in _run_dirs_in(path):

@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import termios
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -16,6 +16,7 @@ import pytest
 from tests.process.support import STEADY, WAIT_S, as_flags, environment, eventually, gone, is_up
 from zkv import LocalCluster
 from zkv.launcher.files.rundir import RunDir
+from zkv.runtime.system import all_pids
 
 pytestmark = pytest.mark.process
 
@@ -65,6 +66,12 @@ def running(*arguments, **options):
 def pids_of(run_dir):
     cluster = RunDir(Path(run_dir)).read()
     return [process["pid"] for process in (cluster["supervisor"], cluster["manager"], *cluster["nodes"])]
+
+
+def parent_of(pid):
+    with suppress(OSError):
+        return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+    return None
 
 
 def is_empty(directory):
@@ -190,6 +197,23 @@ def test_shell_spares_the_jobs_of_the_shell_that_it_replaces(variables):
     os.kill(job, signal.SIGKILL)
 
 
+def test_shell_spares_an_earlier_job_that_becomes_an_orphan(variables, tmp_path):
+    """The job's parent exits once the scratch shell runs."""
+    parent = "sh -c 'sleep 1000 > /dev/null & echo $! > job; until [ -e started ]; do sleep 0.05; done' &"
+    line = f"{parent} export PARENT=$!; until [ -s job ]; do sleep 0.05; done; exec {ZKV} scratch --no-start"
+    typed = f"cd {shlex.quote(str(tmp_path))}; touch started; while kill -0 $PARENT; do sleep 0.05; done"
+    options = {"env": environment(**variables), "cwd": tmp_path, "timeout": WAIT_S}
+    subprocess.run(["bash", "-c", line], input=typed.encode(), check=True, **options)
+    job = int((tmp_path / "job").read_text())
+    assert is_up(job)
+    os.kill(job, signal.SIGKILL)
+
+
+def test_pid_of_a_daemon_disappears_when_it_exits(variables):
+    typed = "(sleep 0.2 & echo $! > pid); while kill -0 $(cat pid); do sleep 0.05; done; exit 4"
+    assert scratch("--no-start", typed=typed, **variables).returncode == 4
+
+
 def test_shell_on_a_terminal_survives_ctrl_c_and_leaves_the_users_files_alone(variables, temporary):
     history = Path(variables["HOME"], ".bash_history")
     history.write_text("true\n" * 2000)
@@ -234,6 +258,31 @@ def test_signal_to_the_process_group_leaves_nothing(number, variables, temporary
         assert process.wait(WAIT_S) == (-number if number == signal.SIGKILL else 128 + number)
     eventually(lambda: is_empty(temporary), "the removal")
     assert all(map(gone, pids))
+
+
+@pytest.mark.parametrize("includes_cluster", [False, True])
+def test_sigterm_to_every_process_leaves_nothing(includes_cluster, variables, temporary):
+    """A service manager stops a unit in this way."""
+    with running(*SMALL, *WAITS, env=environment(**variables), stdout=subprocess.PIPE, text=True) as process:
+        cluster = pids_of(process.stdout.readline().rpartition(" ")[0])
+        children = [pid for pid in all_pids() if parent_of(pid) == process.pid]
+        assert len(children) == 2  # the remover and the command
+        for pid in (*(cluster if includes_cluster else ()), *children, process.pid):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGTERM)
+        assert process.wait(WAIT_S) == 128 + signal.SIGTERM
+    eventually(lambda: is_empty(temporary), "the removal")
+    eventually(lambda: all(map(gone, cluster)), "the end of the cluster")
+
+
+def test_command_that_survives_sigquit_keeps_its_cluster(variables):
+    command = ("--", "sh", "-c", 'trap "" QUIT; echo ready; read line; zkv incr visits && exit 4')
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with running(*SMALL, *command, env=environment(**variables), **pipes) as process:
+        process.stdout.readline()
+        os.killpg(process.pid, signal.SIGQUIT)
+        process.communicate(b"\n", WAIT_S)
+    assert process.returncode == 4
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])

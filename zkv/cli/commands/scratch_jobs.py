@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from zkv.runtime.system import adopt_orphans, running_children
+from zkv.runtime.system import adopt_orphans, all_pids, running_children
 
 _GRACE_S: Final = 5.0
 """How long the jobs may take to exit after SIGTERM, and again after SIGKILL."""
@@ -24,13 +24,31 @@ _POLL_S: Final = 0.02
 @contextmanager
 def ending_jobs() -> Iterator[None]:
     """After the block, end the processes that its children have left in this session."""
-    earlier = set(running_children())  # after `exec zkv scratch`, these are the jobs of the user's own shell
+    # After `exec zkv scratch`, these include the jobs of the user's own shell, and their children.
+    earlier = set(filter(_is_in_this_session, all_pids()))
     adopt_orphans()
     try:
         yield
     finally:
         _signal_jobs(signal.SIGTERM, earlier)
         _signal_jobs(signal.SIGKILL, earlier)
+
+
+@contextmanager
+def reaping_orphans(shell_pid: int) -> Iterator[None]:
+    """During the block, reap the adopted processes that exit. Otherwise `kill -0` would find them until the end."""
+
+    def reap(*_: object) -> None:
+        for pid in set(all_pids()) - {shell_pid}:
+            with suppress(ChildProcessError):  # it is not a child of this process
+                os.waitpid(pid, os.WNOHANG)
+
+    previous = signal.signal(signal.SIGCHLD, reap)
+    try:
+        reap()  # one may have exited before the handler was set
+        yield
+    finally:
+        signal.signal(signal.SIGCHLD, previous)
 
 
 def _signal_jobs(number: int, spared: set[int]) -> None:

@@ -14,7 +14,7 @@ from zkv.cli.common.options import CommandFailure
 EXIT_NOT_EXECUTABLE: Final = 126
 EXIT_NOT_FOUND: Final = 127
 """These two statuses follow the shell's convention."""
-_FORWARDED: Final = (signal.SIGTERM, signal.SIGHUP)
+_FORWARDED: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 HANDLED_SIGNALS: Final = (*_FORWARDED, signal.SIGINT)
 
 
@@ -37,7 +37,7 @@ def wait_for_status(child: subprocess.Popen[bytes]) -> int:
 
 
 class SignalForwarder:
-    """A context manager that forwards SIGTERM and SIGHUP to the child, so that this process can wait for it to exit.
+    """A context manager that forwards SIGTERM, SIGHUP and SIGQUIT to the child, so that this process outlasts it.
 
     SIGINT (Ctrl-C) is caught but not forwarded, because the terminal also sends it to the child. With `as_hangup`, the
     child gets SIGHUP instead of SIGTERM, which an interactive shell ignores.
