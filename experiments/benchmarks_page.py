@@ -460,7 +460,8 @@ def large_shard() -> str:
         "Two other clients write and read single keys all the time, one in that namespace and one in a namespace that "
         f"is spread over all shards. They see {len(line['errors'])} errors and {line['lost']} wrong values, and the "
         "table shows their longest calls. A *step* is a piece of work that a node does without interruption, and is "
-        "measured in processor time. The peak is the resident size of the largest node."
+        "measured in processor time. The peak is the resident size of the largest node. These nodes run without a "
+        "launcher, so the [failover](#failover) waits for a timeout."
     )
     return f"{method}\n\n{table(head, rows)}\n\n{terms}"
 
@@ -554,8 +555,8 @@ def headline() -> str:
     caption = (
         f"In these {link('everyday calls', 'everyday-calls')}, both stores log each write and wait for three copies. "
         "Redis is called through redis-py. The rates are those of one caller. The last two columns divide the rate of "
-        "zkv by that of Redis, so zkv is faster where the figure is above 1. zkv does better with many asyncio tasks, "
-        "because its client sends their calls together."
+        "zkv by that of Redis, so zkv is faster where the figure is above 1. With many asyncio tasks, zkv's client "
+        "sends small calls together, which helps `get` and `put` most."
     )
     head = ["call", "zkv, per second", "Redis, per second", *(f"zkv / Redis, {CALLERS[k]}" for k in ("one", "tasks"))]
     rates = table(head, (call_row(call, ("one", "tasks")) for call in HEADLINE_CALLS))
@@ -567,9 +568,9 @@ def headline() -> str:
         f"linearizable. One caller then reads {number(median(reads[cached]))} keys per second, which is "
         f"{relative(reads, cached, redis_cached)} times as many as with redis-py's own cache. This suits only keys "
         "that rarely change: if 5 % of the calls write to them, the caller makes only "
-        f"{number(median(mixed[cached]))} calls per second, because each write waits for the caches.",
-        f"In a typical {link('failover', 'failover')}, writes to the failed node's keys pause for {crash} ms after a "
-        f"crash, and for {stop} ms if the node stops responding.",
+        f"{number(median(mixed[cached]))} calls per second, because zkv does not cache keys that are written often.",
+        f"If a node stops responding, the {link('failover', 'failover')} typically pauses the writes to its keys for "
+        f"{stop} ms. If a node crashes under `zkv start`, which notices that at once, they pause for {crash} ms.",
     )
     return f"\n{paragraph(caption)}\n\n{rates}\n\n{bullets(items)}\n"
 

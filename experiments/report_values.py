@@ -271,7 +271,9 @@ def acknowledgement(records: Records) -> Values:
 
     return {
         "duration": duration(line["seconds"]),
-        **{f"lost_{mode}": lost(line["killed"][mode] + line["cut_off"][mode]) for mode in ("all", "primary")},
+        "lost_all": lost(line["killed"]["all"] + line["cut_off"]["all"]),
+        "lost_killed": lost(line["killed"]["primary"]),
+        "lost_cut_off": lost(line["cut_off"]["primary"]),
     }
 
 
