@@ -628,6 +628,20 @@ def test_lock_forwards_sigterm_to_command(shell: Shell, kv: Client) -> None:
     assert not kv.exists(LOCK_KEY)
 
 
+def test_lock_forwards_sigquit_to_command(shell: Shell, kv: Client) -> None:
+    script = 'trap "exit 9" QUIT; echo runs; while sleep 0.05; do :; done'
+    with subprocess.Popen(
+        command("client", "lock", "job", "--", "sh", "-c", script),
+        env=environment(ZKV_MANAGER=shell.manager, ZKV_TIMEOUT=str(WAIT_S)),
+        stdout=subprocess.PIPE,
+        preexec_fn=lambda: signal.signal(signal.SIGQUIT, signal.SIG_DFL),  # a background job inherits it as ignored
+    ) as process:
+        assert process.stdout.readline() == b"runs\n"
+        process.send_signal(signal.SIGQUIT)
+        assert process.wait(timeout=WAIT_S) == 9
+    assert not kv.exists(LOCK_KEY)
+
+
 def test_lock_is_released_after_ctrl_c(shell: Shell, kv: Client) -> None:
     with hold(shell) as process:
         os.killpg(process.pid, signal.SIGINT)  # as a terminal does
