@@ -149,7 +149,7 @@ def _scan_pauses_longer(records: Records) -> bool:
     return all(scan_ms > wheel_ms for scan_ms, wheel_ms in pauses_ms)
 
 
-@claim("cleanup", "at high rates it exceeds that of the scan")
+@claim("cleanup", "at the highest rate it exceeds that of the scan")
 def _wheel_works_more(records: Records) -> bool:
     return _cleanup(records, "wheel", "busy_ms_per_s")[-1] > _cleanup(records, "scan", "busy_ms_per_s")[-1]
 
