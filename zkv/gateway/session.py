@@ -150,6 +150,15 @@ class Session:
         """The counters to which this connection adds."""
         return self.host.accounts.other_traffic if self.account is None else self.account.traffic
 
+    @property
+    def is_logging_in(self) -> bool:
+        """Whether the current command is AUTH or HELLO, which need no account. This includes the pauses of a hold."""
+        call = self._unanswered[0] if self._unanswered else None
+        if call is None:
+            return False
+        command, _ = call
+        return command.name in ("auth", "hello")
+
     def discard_transaction(self) -> None:
         """Forget the queued commands and the watched keys."""
         self.queued = None

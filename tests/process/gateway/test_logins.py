@@ -1,19 +1,23 @@
 """Connections while the cluster or its manager is away, and after their user has lost its access."""
 
+import asyncio
 import socket
+import threading
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
 from tests.process.support import STEADY, cluster_of_module, eventually, succeed
-from tests.support.gateway import OK, RawClient, Typed, error_of, gateway_in_thread
+from tests.support.gateway import OK, RawClient, Typed, error_of, gateway_in_thread, packed
 from tests.support.processes import free_ports
 from zkv import LocalCluster
 from zkv.errors import SettingError, Unavailable
 from zkv.gateway import limits
 from zkv.gateway.accounts import Accounts
+from zkv.gateway.failures import reply_to
 from zkv.gateway.server import Gateway
+from zkv.gateway.session import Session
 from zkv.runtime.transport import diagnose
 
 pytestmark = pytest.mark.process
@@ -120,6 +124,68 @@ def test_held_login_continues_when_a_cluster_with_a_secret_starts(clients, tmp_p
             assert reply == OK or error_of(reply).startswith("TRYAGAIN")
             eventually(lambda: ask("auth", password) == OK, "the password is accepted")
             assert ask.pipeline([["select", 3], ["set", "a", 1]]) == [OK, OK]
+
+
+@pytest.mark.parametrize("words", [["auth"], ["hello", 2, "auth", "default"]], ids=["auth", "hello"])
+@pytest.mark.parametrize("moment", ["between attempts", "during an attempt"])
+def test_login_continues_and_gets_its_full_time_when_the_gateway_discovers_the_secret(
+    cluster, clients, monkeypatch, words, moment
+):
+    async def log_in_after_discovery(user, password):
+        has_begun.set()
+        if moment == "between attempts" and not gateway.discovery.done():
+            raise Unavailable("away")
+        await asyncio.wait([gateway.discovery])
+        return await log_in(user, password)
+
+    has_begun = threading.Event()
+    with undiscovered_gateway(cluster, monkeypatch) as (gateway, discover):
+        log_in = gateway.accounts.log_in
+        monkeypatch.setattr(gateway.accounts, "log_in", log_in_after_discovery)
+        ask = clients(gateway)
+        ask.send(*words, Path(cluster.secret).read_text())
+        ask.send("ping")
+        eventually(has_begun.is_set, "the login has begun")
+        (session,) = gateway.sessions()
+        opened_s = session.login_from_s
+        discover()
+        assert not error_of(ask.read())
+        assert ask.read() == PONG
+        assert session.login_from_s > opened_s
+
+
+@pytest.mark.parametrize("command", [["get", "a"], ["blpop", "jobs", 0]], ids=["get", "blpop"])
+def test_command_before_a_login_ends_when_the_gateway_discovers_the_secret(cluster, clients, monkeypatch, command):
+    async def refuse_after_discovery(session, plan):
+        has_begun.set()
+        await asyncio.wait([gateway.discovery])
+        return reply_to(Unavailable("away"))
+
+    has_begun = threading.Event()
+    monkeypatch.setattr(Session, "execute", refuse_after_discovery)
+    with undiscovered_gateway(cluster, monkeypatch) as (gateway, discover):
+        ask = clients(gateway)
+        ask.socket.sendall(packed(*command) + packed("auth", Path(cluster.secret).read_text()))
+        eventually(has_begun.is_set, "the command has begun")
+        discover()
+        assert_is_closed(ask)
+
+
+@contextmanager
+def undiscovered_gateway(cluster, monkeypatch):
+    """Yield a gateway that holds all commands, and a function before whose call it cannot reach the manager."""
+
+    async def discover_if_allowed(accounts):
+        if not is_allowed.is_set():
+            raise Unavailable("away")
+        await discover(accounts)
+
+    is_allowed = threading.Event()
+    discover = Accounts.discover
+    monkeypatch.setattr(Accounts, "discover", discover_if_allowed)
+    monkeypatch.setattr(limits, "DEADLINE_S", 20.0)
+    with gateway_in_thread(cluster.manager, hold="always") as gateway:
+        yield gateway, is_allowed.set
 
 
 @pytest.mark.parametrize("words", [["auth"], ["hello", 2, "auth", "default"]], ids=["auth", "hello"])

@@ -105,26 +105,17 @@ def auth(session: Session, first: bytes, *rest: bytes) -> Plan:
 
 
 async def _log_in(session: Session, user: bytes, password: bytes) -> Reply:
-    accounts = session.host.accounts
-    account = session.account
-    if account is accounts.anonymous:
-        session.account = None  # the login may show that a password is needed, which must not close this connection
     session.has_unchecked_login = True
     try:
-        accepted = await accounts.log_in(user, password)
+        account = await session.host.accounts.log_in(user, password)
     except CommandError as error:
         session.has_unchecked_login = error.args != (WRONG_PASSWORD,)
         session.failed_logins += 1
         if session.failed_logins >= limits.FAILED_LOGINS:
             session.peer.close()
         raise
-    else:
-        session.has_unchecked_login = False
-        _use_account(session, accepted)
-    finally:
-        session.account = session.account or accounts.anonymous
-        if session.account is not account:
-            session.host.subscriptions.end(session)  # they were made with the rights of the other account
+    session.has_unchecked_login = False
+    _use_account(session, account)
     return OK
 
 
@@ -135,7 +126,10 @@ def _use_account(session: Session, account: Account) -> None:
         if session.account is None:
             session.peer.close()  # its place is needed for the logins of other users
         raise
+    previous = session.account
     session.account = account
+    if account is not previous:
+        session.host.subscriptions.end(session)  # they were made with the rights of the other account
 
 
 @command("quit", "noscript", "no_auth", "unqueued", "subscribed", keys=NO_KEYS)

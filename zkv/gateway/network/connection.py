@@ -198,9 +198,10 @@ class Connection(asyncio.Protocol):
         self._connections.assign(self, account)
 
     def log_out(self) -> None:
-        """Take away the account. The connection stays open only if it has never logged in and is idle."""
+        """Take away the account. A connection that has never logged in stays open if it is idle or is logging in."""
         session = self.session
-        is_busy = self._executing_bytes or session.queued is not None or session.subscriptions
+        is_executing = self._executing_bytes and not session.is_logging_in
+        is_busy = is_executing or session.queued is not None or session.subscriptions
         if is_busy or self._has_logged_in():
             self.close()
         else:
