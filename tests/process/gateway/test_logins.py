@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.process.support import STEADY, cluster_of_module, eventually, succeed
-from tests.support.gateway import OK, RawClient, Typed, error_of, gateway_in_thread, packed
+from tests.support.gateway import OK, WAIT_S, RawClient, Typed, error_of, gateway_in_thread, packed
 from tests.support.processes import free_ports
 from zkv import LocalCluster
 from zkv.errors import SettingError, Unavailable
@@ -201,6 +201,33 @@ def test_login_is_held_until_the_manager_can_check_it(cluster, clients, monkeypa
         assert error_of(ask("get", "a")).startswith("NOAUTH")
         assert not error_of(ask(*words, Path(cluster.secret).read_text()))
         assert ask("ping") == PONG
+
+
+@pytest.mark.parametrize("hold", ["always", "auto"])
+def test_only_a_held_login_outlasts_the_time_for_logging_in(cluster, clients, monkeypatch, hold):
+    async def check_later(secret):
+        has_begun.set()
+        await asyncio.to_thread(is_back.wait, WAIT_S)
+        await check(secret)
+
+    has_begun = threading.Event()
+    is_back = threading.Event()
+    with gateway_in_thread(cluster.manager, hold=hold) as gateway:
+        eventually(gateway.discovery.done, "the gateway has reached the cluster")
+        check = gateway.accounts._check
+        monkeypatch.setattr(gateway.accounts, "_check", check_later)
+        ask = clients(gateway)
+        ask.socket.sendall(packed("auth", Path(cluster.secret).read_text()) + packed("ping"))
+        eventually(has_begun.is_set, "the login has begun")
+        (connection,) = gateway.connections
+        connection.session.login_from_s -= 2 * limits.LOGIN_S
+        connection.task.get_loop().call_soon_threadsafe(connection.close_if_late)
+        is_back.set()
+        assert ask.read() == OK
+        if hold == "always":
+            assert ask.read() == PONG
+        else:
+            assert_is_closed(ask)
 
 
 def start(manager, monkeypatch, is_exposed, **options):

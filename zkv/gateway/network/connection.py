@@ -198,7 +198,10 @@ class Connection(asyncio.Protocol):
         self._connections.assign(self, account)
 
     def log_out(self) -> None:
-        """Take away the account. A connection that has never logged in stays open if it is idle or is logging in."""
+        """Take away the account. The connection stays open only if it has never logged in and is not busy.
+
+        A login does not make it busy, because it needs no account.
+        """
         session = self.session
         is_executing = self._executing_bytes and not session.is_logging_in
         is_busy = is_executing or session.queued is not None or session.subscriptions
@@ -211,6 +214,8 @@ class Connection(asyncio.Protocol):
     def close_if_late(self) -> None:
         """Close the connection if it has not completed its handshake or its login in time."""
         if now_s() - self.session.login_from_s <= limits.LOGIN_S or self._is_closing:
+            return
+        if self.session.is_logging_in and self.session.holder.is_held:  # the cluster is late, and `HOLD_S` applies
             return
         if self._tls is not None and not self._tls.is_established:
             self._refuse("the TLS handshake was not completed in time")
