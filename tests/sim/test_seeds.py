@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import threading
 from collections import Counter
 from collections.abc import Sequence
 from itertools import chain, count
@@ -101,11 +102,13 @@ def test_same_seed_gives_same_run(variant: str, seed: int) -> None:
     assert (first.counters, first.operations) == (second.counters, second.operations)
 
 
-def test_closing_run_seeds_leaves_no_worker_process() -> None:
+def test_closing_run_seeds_leaves_no_worker_process_or_thread() -> None:
     """Closing the generator does not wait for the runs in progress."""
+    threads = set(threading.enumerate())
     outcomes = run_seeds(count(1), 2)
     assert [next(outcomes).seed, next(outcomes).seed] == [1, 2]
     outcomes.close()  # type: ignore[attr-defined]  # a generator
+    assert set(threading.enumerate()) <= threads
     eventually(lambda: not multiprocessing.active_children(), "the workers are reaped")  # the pool also reaps them
 
 

@@ -120,9 +120,10 @@ def run_seeds(
             if wait([waiting[0]], POLL_S).done:
                 yield waiting.popleft().result()
     finally:
-        pool.shutdown(wait=False, cancel_futures=True)
         for worker in multiprocessing.active_children():
             worker.kill()
+        # Wait for the pool's thread. If it closes its pipe while Python exits, Python prints a traceback.
+        pool.shutdown(cancel_futures=True)
 
 
 def _init_worker() -> None:
