@@ -114,3 +114,7 @@ def test_closing_run_seeds_leaves_no_worker_process_or_thread() -> None:
 
 def test_transaction_variant_expects_no_delivery_of_entries_that_an_aborted_transaction_wrote_ahead() -> None:
     assert not run_seed(7500189, variant="transactions").failure
+
+
+def test_waiting_follower_resumes_if_a_new_primary_cannot_rule_out_a_loss() -> None:
+    assert not run_seed(179912147371, parts=["transactions"]).failure

@@ -106,6 +106,16 @@ def test_rule_54_follower_without_a_note_reports_a_forgotten_stream(kv, cause, m
     assert is_lost(kv, follower, 1)
 
 
+def test_follower_that_a_new_primary_leaves_in_doubt_resumes_before_the_first_entry(kv):
+    follower = kv.follow("0-0")
+    kv.crowd()
+    fail_over(kv.bench)
+    kv.stream().add("first")
+    error = kv.poll(follower)
+    assert isinstance(error, EntriesLost)
+    assert kv.poll(kv.follow(error.resume_after)) == "first"
+
+
 def test_follower_misses_nothing_if_a_stream_ends_in_the_future_or_without_entries(kv):
     kv.stream().add("read", id=f"{2**62}-0")
     follower = kv.follow()

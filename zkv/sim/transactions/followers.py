@@ -99,6 +99,12 @@ class _Follower(FollowerOperations):
         super()._accept(view)
 
 
+def may_lack_note(follower: FollowerOperations, client: ClientProcess, shard: int) -> bool:
+    """Return whether the primary's note of a stream may have begun after the follower's last page (SAFETY 54)."""
+    lineage = follower._seen.lineage if follower._seen else None
+    return lineage is None or epoch_of(lineage.since) != client.core.map.shards[shard].epoch
+
+
 class StreamFollowers:
     """The streams of one run, with their producers and followers."""
 
@@ -305,9 +311,7 @@ class StreamFollowers:
         """Return whether the shard may have forgotten the stream, and no single primary has kept a note of it."""
         if not reader.stream.may_be_forgotten:
             return False
-        lineage = follower._seen.lineage if follower._seen else None
-        shard = reader.client.core.map.shards[self._actions.shard_of(reader.stream.key)]
-        return lineage is None or epoch_of(lineage.since) != shard.epoch
+        return may_lack_note(follower, reader.client, self._actions.shard_of(reader.stream.key))
 
     def _check_loss(self, reader: _Reader, follower: FollowerOperations, error: EntriesLost) -> None:
         """Check that the follower is told to skip at least one entry, and only entries that have been removed."""

@@ -25,6 +25,7 @@ from zkv.client.polling.first import FirstOperations
 from zkv.client.recipes.queues import waiting
 from zkv.client.recipes.queues.operations import QueueOperations
 from zkv.client.streams.followers import FollowerOperations
+from zkv.client.streams.ids import packed_id
 from zkv.client.streams.stream import StreamOperations
 from zkv.client.watch import WatchOperations
 from zkv.core import operations
@@ -35,8 +36,9 @@ from zkv.core.node.storage import sessions
 from zkv.core.protocol import wire
 from zkv.core.protocol.streams import ZERO_ID
 from zkv.core.protocol.waits import HOLD_MS
-from zkv.errors import WatchLost, ZkvError
+from zkv.errors import EntriesLost, WatchLost, ZkvError
 from zkv.sim.processes import ClientProcess
+from zkv.sim.transactions.followers import may_lack_note
 from zkv.sim.transactions.functions import EXPECTED_ERRORS, Actions, RecordingTransaction
 from zkv.sim.transactions.interpreter import Interpreter
 from zkv.sim.transactions.namespace import InNamespace
@@ -240,10 +242,22 @@ class _Entry(Case):
         if self.variant[0] == "read":
             return steps_of(stream, "read", timeout_s=timeout_s)
         if self.variant[0] == "follow":
-            return steps_of(FollowerOperations(owner, self.key, ZERO_ID, from_start=False), "poll", timeout_s)
+            return self._follow(owner, timeout_s)
         return _is_some(
             steps_of(owner, "wait_any", [SetOperations(owner, b"empty"), (stream, "0-0")], timeout_s=timeout_s)
         )
+
+    def _follow(self, owner: Any, timeout_s: float) -> Procedure[Any]:
+        """Poll, and resume after a loss that a new primary cannot rule out. Skipping the entry fails the case."""
+        after = ZERO_ID
+        while True:
+            follower: FollowerOperations = FollowerOperations(owner, self.key, after, from_start=False)
+            try:
+                return (yield from steps_of(follower, "poll", timeout_s))
+            except EntriesLost as error:
+                if not may_lack_note(follower, owner.process, self.actions.shard_of(self.key)):
+                    raise Violation("wrong-stream", f"a follower is lost without a failover: {self}") from error
+                after = packed_id(error.resume_after)
 
     def cause(self, owner: Owner) -> Procedure[float]:
         return self._add(owner, lambda target: steps_of(StreamOperations(target, self.key), "add", 0), self.variant[1])
