@@ -118,3 +118,12 @@ def test_transaction_variant_expects_no_delivery_of_entries_that_an_aborted_tran
 
 def test_waiting_follower_resumes_if_a_new_primary_cannot_rule_out_a_loss() -> None:
     assert not run_seed(179912147371, parts=["transactions"]).failure
+
+
+@pytest.mark.filterwarnings("ignore:a cancelled pop could not put")
+@pytest.mark.parametrize(
+    ("seed", "parts"),
+    [(179908549249, "standbys disks recipes"), (179912306943, "standbys disks dumps transactions gateway")],
+)
+def test_first_wait_after_a_change_of_the_leader_is_woken_in_time(seed: int, parts: str) -> None:
+    assert not run_seed(seed, parts=parts.split()).failure

@@ -236,7 +236,11 @@ class ClientBase:
         """Return a plan for the connection for waits as it is sent, and its call. A shared wait may last for long."""
         sent: Any = plan if self.namespace is None else in_namespace(self.namespace, plan)
         timeout_ms = 1000 * sent.timeout_s if plan.ack == wire.SHARED_WAIT else self._timeout_ms(sent.timeout_s)
-        return sent, call_of(sent, now_ms(), timeout_ms)
+        call = call_of(sent, now_ms(), timeout_ms)
+        if self._waiting is not None:
+            main, _ = self._waiting
+            call.map_version = main.map.version
+        return sent, call
 
     def _seed_for_waits(self, main: BaseConnection) -> ClientCore | None:
         """Return the core from which a new connection for waits takes its map, unless the cluster was gone."""

@@ -261,6 +261,15 @@ def test_loss_of_a_first_poll_is_noticed_by_its_timeout_or_at_once_if_the_connec
     assert outcome(change) in (DOUBT, version_of(bench))
 
 
+@pytest.mark.parametrize(("missed_maps", "pulls"), [(0, 0), (1, 1)])
+def test_waits_ask_once_for_a_map_that_only_the_connection_for_calls_has(missed_maps, pulls):
+    bench = waiting_cluster()
+    asked = bench.hold("a", "M", "MAP_PULL")
+    for _ in range(3):
+        await_item(bench, C, map_version=bench.map.version + missed_maps)
+    assert (len(asked.held), interests(bench)) == (pulls, 3)
+
+
 def test_rule_55_marks_after_a_lost_reply_do_not_pass_its_events():
     bench = waiting_cluster()
     events, token = watch(bench), position(bench)

@@ -74,7 +74,7 @@ class ClientCore:
         self.receive_fast = self.fast_path.receive_call
         self.fast_batches = FastBatches(self.sender)
         self.gatherer = Gatherer(self.state, self.router, self.calls, self._admit, self.submit)
-        self.waits = Waits(self.state, self.submit, self.abandon)
+        self.waits = Waits(self.state, self.submit, self.abandon, self.liveness.pull_map)
         replies = ReplyHandler(self.state, self.router, self.sender, self.liveness, self.unanswered, self.releases)
         self._intake = Intake(replies, self.waits, self._fragments, self.fail_all)
         self._next_wake_ms = 0.0

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from zkv import AsyncClient
 from zkv.client.recipes.mirrors import AsyncMirror
 from zkv.core.node.storage.watch_history import SEGMENTS
 from zkv.sim.hosts.host import current_host
@@ -26,18 +25,6 @@ class Write:
     value: str | None
     version: float = inf
     acknowledged_ms: float = inf
-
-
-def _has_old_map_for_waits(kv: AsyncClient) -> bool:
-    """Return whether the client's connection for waits has missed a map that its main connection has.
-
-    An idle connection does not search for a new leading manager, and so misses its broadcasts. Its next wait first
-    pings the nodes of its old map, and then asks for the new one.
-    """
-    if kv._waiting is None:
-        return False
-    main, for_waits = kv._waiting
-    return bool(for_waits.map.version < main.map.version)
 
 
 class Mirrors:
@@ -120,11 +107,8 @@ class Mirrors:
         """Write a key, which a mirror must soon show without a call of `wait_for`."""
         part = self._part
         prefix = self._part.unique()
-        must_find_nodes = not part.run.in_fault_phase and _has_old_map_for_waits(part.kv)
         async with part.kv.mirror(prefix) as mirror:
             await part.kv.put(f"{prefix}key", 1)
             await asyncio.sleep(part.timeout_s / 3)
-            if must_find_nodes and not mirror:
-                await asyncio.sleep(part.timeout_s * 2 / 3)  # in all, as long as any other call with an old map has
             expect(dict(mirror) == {"key": 1}, f"a mirror has {dict(mirror)} long after a put")
             await mirror.wait_for(0)

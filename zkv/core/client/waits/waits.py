@@ -52,11 +52,18 @@ TOO_MANY: Final = f"too many waits: the clients of a process can wait for at mos
 class Waits:
     """The shared waits of one client."""
 
-    def __init__(self, state: ClientState, submit: Callable[[Call], object], abandon: Callable[[Call], None]) -> None:
+    def __init__(
+        self,
+        state: ClientState,
+        submit: Callable[[Call], object],
+        abandon: Callable[[Call], None],
+        pull_map: Callable[[], None],
+    ) -> None:
         """`submit` and `abandon` start and end the polls, which are ordinary calls of the core."""
         self.state = state
         self._submit = submit
         self._abandon = abandon
+        self._pull_map = pull_map
         self.calls: dict[Call, list[Share]] = {}
         """The unfinished calls, with their interests. One that has its results and only pauses has none."""
         self._new: dict[Call, None] = {}
@@ -193,6 +200,10 @@ class Waits:
             store_doubt(call)
             self._finish_by(call, call.started_ms + DOUBT_MS)
             return 0
+        if call.map_version > self.state.map.version:
+            # An idle connection misses the maps of a new leading manager. Without asking for them, it could poll a
+            # replaced node until that poll times out.
+            self._pull_map()
         wanted = list(_interests_of(call, self.state.map))
         needed = sum(identity not in self._shared for _, _, identity, _ in wanted)
         if needed > room:
