@@ -255,7 +255,8 @@ class _Entry(Case):
             try:
                 return (yield from steps_of(follower, "poll", timeout_s))
             except EntriesLost as error:
-                if not may_lack_note(follower, owner.process, self.actions.shard_of(self.key)):
+                is_first_page = follower._seen is None  # a follower at 0-0 asks for no forgotten stream
+                if is_first_page or not may_lack_note(follower, owner.process, self.actions.shard_of(self.key)):
                     raise Violation("wrong-stream", f"a follower is lost without a failover: {self}") from error
                 after = packed_id(error.resume_after)
 
