@@ -25,11 +25,11 @@ def waiting_cluster(*clients, s="PB", t="QC", **settings):
     return bench
 
 
-def _start(bench, pid, op, keys, values, tokens, shards, wait_ms, map_version=0):
+def _start(bench, pid, op, keys, values, tokens, shards, wait_ms, known_map=None):
     now_ms = bench.clock_ms(pid)
     deadline_ms = now_ms + wait_ms + ANSWER_MS
     call = Call(op, keys, values, now_ms, deadline_ms, wire.SHARED_WAIT, tokens, None, shards)
-    call.map_version = map_version
+    call.known_map = known_map
     return bench.submit(pid, call)
 
 
@@ -44,9 +44,9 @@ def await_change(bench, key=S, *, version=None, call=None, pid="a", wait_ms=HOUR
     return _start(bench, pid, operations.AWAIT, [key], [wanted], None, [shard_of(key, 2)], wait_ms)
 
 
-def await_item(bench, *keys, pid="a", wait_ms=HOUR_MS, map_version=0):
+def await_item(bench, *keys, pid="a", wait_ms=HOUR_MS, known_map=None):
     shards = [shard_of(key, 2) for key in keys]
-    return _start(bench, pid, operations.AWAIT, keys, None, None, shards, wait_ms, map_version)
+    return _start(bench, pid, operations.AWAIT, keys, None, None, shards, wait_ms, known_map)
 
 
 def await_entry(bench, key, group, *, only_new=False, most=1, pid="a"):

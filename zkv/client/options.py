@@ -79,7 +79,7 @@ class ClientBase:
         codec: an object with the methods `encode(value) -> bytes` and `decode(data) -> value`, which is used for types
             that zkv cannot encode itself. See `zkv.codecs`.
         subscribe: subscribe to updates of the shard map. If false, the client requests the map from the manager when a
-            node does not respond.
+            node does not respond, so it may not find a new primary while the manager is down.
         secret: the path of a secret file (see docs/operating/security.md), a `SecretText`, or "" for no secret. If
             None, the client uses the file in ZKV_SECRET_FILE, or else the text in ZKV_SECRET, or else the secret in the
             run directory if it is connecting to that directory's cluster.
@@ -237,9 +237,10 @@ class ClientBase:
         sent: Any = plan if self.namespace is None else in_namespace(self.namespace, plan)
         timeout_ms = 1000 * sent.timeout_s if plan.ack == wire.SHARED_WAIT else self._timeout_ms(sent.timeout_s)
         call = call_of(sent, now_ms(), timeout_ms)
-        if self._waiting is not None:
-            main, _ = self._waiting
-            call.map_version = main.map.version
+        connections = self._waiting
+        if connections is not None and plan.ack == wire.SHARED_WAIT:
+            main, _ = connections
+            call.known_map = main.map
         return sent, call
 
     def _seed_for_waits(self, main: BaseConnection) -> ClientCore | None:

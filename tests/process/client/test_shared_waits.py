@@ -9,7 +9,6 @@ import pytest
 from tests.process.support import STEADY, WAIT_S, eventually
 from zkv import AsyncClient, ClosedError, LocalCluster, UsageError, WrongType
 from zkv.core import operations
-from zkv.core.client import sending
 from zkv.core.client.waits import waits
 
 pytestmark = pytest.mark.process
@@ -221,24 +220,19 @@ def test_client_in_a_new_event_loop_closes_its_old_connection_for_waits(cluster)
 
 
 @pytest.mark.extended
-def test_wait_fetches_the_map_that_its_idle_connection_has_missed(monkeypatch):
+def test_wait_gets_the_map_that_its_idle_connection_has_missed_without_a_manager():
     with LocalCluster(3, 3) as cluster, cluster.client(subscribe=False, timeout_s=WAIT_S) as kv:
         jobs = kv.deque("jobs")
         assert once_waiting(kv, lambda: jobs.pop(timeout_s=None), lambda: jobs.append(1)) == 1
         main, for_waits = kv._waiting
         cluster.pause(kv.locate("jobs"))
         jobs.clear()  # returns after the failover
+        eventually(lambda: not jobs and main.map.version > for_waits.map.version, "the client knows of the failover")
         version = main.map.version
-        assert for_waits.map.version < version
-        monkeypatch.setattr(sending, "held_ms", lambda op: 10_000.0 * WAIT_S)  # no poll times out
-
-        def append_after_the_new_map():
-            try:
-                eventually(lambda: for_waits.map.version >= version, "the connection for waits has the new map")
-            finally:
-                jobs.append(2)
-
-        assert once_waiting(kv, lambda: jobs.pop(timeout_s=None), append_after_the_new_map) == 2
+        cluster.pause("manager")
+        assert once_waiting(kv, lambda: jobs.pop(timeout_s=None), lambda: jobs.append(2)) == 2
+        assert for_waits.map.version >= version
+        cluster.resume("manager")
 
 
 def test_watch_that_is_dropped_without_close_gives_up_its_waits(kv):

@@ -27,6 +27,7 @@ from zkv.core.node.waits.watch import WAIT_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.streams import ZERO_ID, StreamPage
 from zkv.core.protocol.waits import HOLD_MS
+from zkv.core.shardmap import ShardMap
 
 NOTICED_MS = HOLD_MS + ATTEMPT_MS + 100
 PUSH = "deque.push", [1], False, None
@@ -261,13 +262,28 @@ def test_loss_of_a_first_poll_is_noticed_by_its_timeout_or_at_once_if_the_connec
     assert outcome(change) in (DOUBT, version_of(bench))
 
 
-@pytest.mark.parametrize(("missed_maps", "pulls"), [(0, 0), (1, 1)])
-def test_waits_ask_once_for_a_map_that_only_the_connection_for_calls_has(missed_maps, pulls):
+def test_wait_takes_a_newer_map_from_its_call_and_needs_no_manager():
     bench = waiting_cluster()
-    asked = bench.hold("a", "M", "MAP_PULL")
-    for _ in range(3):
-        await_item(bench, C, map_version=bench.map.version + missed_maps)
-    assert (len(asked.held), interests(bench)) == (pulls, 3)
+    earlier = await_change(bench)
+    bench.drop("a", "M")
+    bench.crash("P")
+    bench.decide(s="B", dead="P")
+    bench.tell("B", "Q", "C")
+    item = await_item(bench, C, known_map=bench.map)
+    bench.advance(DOUBT_MS + HELLO_MS)
+    assert (outcome(earlier), outcome(item), interests(bench, "B")) == (DOUBT, WAITING, 1)
+
+
+@pytest.mark.parametrize("kind", ["older", "other cluster", "other shards"])
+def test_wait_ignores_an_unsuitable_map_of_its_call(kind):
+    bench = waiting_cluster()
+    own = bench.processes["a"].core.map
+    cluster = own.cluster + 1 if kind == "other cluster" else own.cluster
+    version = own.version - 1 if kind == "older" else own.version + 1
+    shards = own.shards[:1] if kind == "other shards" else own.shards
+    item = await_item(bench, C, known_map=ShardMap(cluster, version, own.members, shards))
+    assert bench.processes["a"].core.map is own
+    assert (outcome(item), interests(bench)) == (WAITING, 1)
 
 
 def test_rule_55_marks_after_a_lost_reply_do_not_pass_its_events():

@@ -85,7 +85,7 @@ class Call:
         "failures",
         "handle",
         "keys",
-        "map_version",
+        "known_map",
         "op",
         "operands",
         "pending",
@@ -123,8 +123,8 @@ class Call:
         """The shards of operations that read whole shards, or None if the keys determine the shards."""
         self.cluster = cluster
         """The id of the only cluster that may get the call, or 0 for any."""
-        self.map_version = 0
-        """For a shared wait: the version of the map that its client's connection for calls has, or 0."""
+        self.known_map: ShardMap | None = None
+        """For a shared wait that has not started: the map of its client's connection for calls."""
         self.started_ms = started_ms
         self.deadline_ms = deadline_ms
         self.ack = ack

@@ -74,7 +74,7 @@ class ClientCore:
         self.receive_fast = self.fast_path.receive_call
         self.fast_batches = FastBatches(self.sender)
         self.gatherer = Gatherer(self.state, self.router, self.calls, self._admit, self.submit)
-        self.waits = Waits(self.state, self.submit, self.abandon, self.liveness.pull_map)
+        self.waits = Waits(self.state, self.submit, self.abandon, self._adopt_map)
         replies = ReplyHandler(self.state, self.router, self.sender, self.liveness, self.unanswered, self.releases)
         self._intake = Intake(replies, self.waits, self._fragments, self.fail_all)
         self._next_wake_ms = 0.0
@@ -215,6 +215,9 @@ class ClientCore:
         self.liveness.map_endpoint = other.map_endpoint
         self.liveness.has_local_nodes = other.liveness.has_local_nodes
         self._intake.install(other.map)
+
+    def _adopt_map(self, new: ShardMap) -> None:
+        self._intake.adopt(new)
 
     # --- the step -----------------------------------------------------------------------------------------------------
 

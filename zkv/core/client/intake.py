@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
 from zkv.core import features
 from zkv.core.client import failure_outcome
@@ -12,6 +13,7 @@ from zkv.core.client.liveness import CONTACT_MAX_MS
 from zkv.core.client.replies import ReplyHandler
 from zkv.core.client.waits.waits import Waits
 from zkv.core.endpoints import LOCAL_NODES
+from zkv.core.mapsync.follower import MapUpdate
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.protocol.messages import HelloAck, Refused, Welcome, read, released_watermark
@@ -162,6 +164,13 @@ class Intake:
         # Even a map that is not newer confirms which shards are unavailable.
         if source == MANAGER and header.kind == wire.MAP:
             self.has_received_map = True
+
+    def adopt(self, new: ShardMap) -> None:
+        """Treat the map of another core as if a peer had sent it."""
+        with suppress(Malformed):
+            if self.install(new):
+                self.liveness.follower.on_installed(MapUpdate(new, None, b""))
+                self.state.tick_due = True
 
     def install(self, new: ShardMap) -> bool:
         """Install `new` if it is newer than the current map, and return whether it was."""

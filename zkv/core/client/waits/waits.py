@@ -57,13 +57,13 @@ class Waits:
         state: ClientState,
         submit: Callable[[Call], object],
         abandon: Callable[[Call], None],
-        pull_map: Callable[[], None],
+        adopt_map: Callable[[ShardMap], None],
     ) -> None:
         """`submit` and `abandon` start and end the polls, which are ordinary calls of the core."""
         self.state = state
         self._submit = submit
         self._abandon = abandon
-        self._pull_map = pull_map
+        self._adopt_map = adopt_map
         self.calls: dict[Call, list[Share]] = {}
         """The unfinished calls, with their interests. One that has its results and only pauses has none."""
         self._new: dict[Call, None] = {}
@@ -200,10 +200,6 @@ class Waits:
             store_doubt(call)
             self._finish_by(call, call.started_ms + DOUBT_MS)
             return 0
-        if call.map_version > self.state.map.version:
-            # An idle connection misses the maps of a new leading manager. Without asking for them, it could poll a
-            # replaced node until that poll times out.
-            self._pull_map()
         wanted = list(_interests_of(call, self.state.map))
         needed = sum(identity not in self._shared for _, _, identity, _ in wanted)
         if needed > room:
@@ -289,6 +285,7 @@ class Waits:
             if failure is not None:
                 self.fail(self._new, failure)
         if self._new and state.map.version:
+            self._adopt_known_maps()
             room = WAITS - sum(len(subscription.interests) for subscription in self._subscriptions.values())
             new = self._new
             self._new = {}
@@ -304,6 +301,16 @@ class Waits:
             # This call has no operations. It only makes the core fetch the map, or report why it cannot.
             self._map_call = Call(operations.POLL, (), None, state.now_ms, state.now_ms + POLL_TIMEOUT_MS, shards=())
             self._submit(self._map_call)
+
+    def _adopt_known_maps(self) -> None:
+        """Take a newer map from the new calls, so that none of them polls a replaced node until that poll times out.
+
+        A connection for waits misses maps while it is idle, unless it is subscribed to the leading manager.
+        """
+        for call in self._new:
+            if call.known_map is not None:
+                self._adopt_map(call.known_map)
+                call.known_map = None  # a long wait must not keep an old map in memory
 
     def _send_poll(self, subscription: Subscription) -> None:
         shard_map = self.state.map
