@@ -116,6 +116,10 @@ def test_transaction_variant_expects_no_delivery_of_entries_that_an_aborted_tran
     assert not run_seed(7500189, variant="transactions").failure
 
 
+def test_watch_continues_from_its_pin_while_its_new_primary_is_backfilled_with_another_shard() -> None:
+    assert not run_seed(179912465461, parts=["transactions", "watched", "recipes", "cached"]).failure
+
+
 def test_waiting_follower_resumes_if_a_new_primary_cannot_rule_out_a_loss() -> None:
     assert not run_seed(179912147371, parts=["transactions"]).failure
 

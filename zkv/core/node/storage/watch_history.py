@@ -302,6 +302,8 @@ class History:
         inherited.bytes -= size
         self._inherited_bytes -= size
         self._drop_events(shard, forgotten)
+        if shard in self.tracks:
+            self._trim_track(shard)
 
     def _drop_inherited(self, shard: int) -> None:
         inherited = self._inherited.pop(shard, None)
@@ -400,9 +402,14 @@ class History:
         """Remove the events of the segment just dropped from the tracks, and any inherited history that preceded it."""
         for shard in [shard for shard in self._inherited if not self._reaches_back_to(self._begun[shard][0])]:
             self._drop_inherited(shard)
-        for shard, track in self.tracks.items():
-            track.floor = max(track.floor, self.floor(shard))
-            del track.events[: bisect_right(track.events, track.floor, key=_version_of)]
+        for shard in self.tracks:
+            self._trim_track(shard)
+
+    def _trim_track(self, shard: int) -> None:
+        """Raise a track to its shard's floor. A watch continues from its pin only if the two floors are equal."""
+        track = self.tracks[shard]
+        track.floor = max(track.floor, self.floor(shard))
+        del track.events[: bisect_right(track.events, track.floor, key=_version_of)]
 
 
 def _in_portions(rows: Iterator[tuple[int, Event]]) -> Iterator[tuple[list[tuple[int, Event]], int]]:

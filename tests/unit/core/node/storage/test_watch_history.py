@@ -252,6 +252,19 @@ def test_inherit_is_idempotent() -> None:
     assert [event for rows, _ in learner.export([0]) for _, event in rows] == events
 
 
+def test_track_rises_with_the_floor_if_another_shard_takes_its_inherited_room() -> None:
+    """A node serves shard 0 while it is a learner of shard 1."""
+    history = History(4 * (ROW_BYTES + 100))
+    events = [Event(version, wire.PUT_EVENT, "k", "v", 0) for version in (10, 20, 30, 40)]
+    for shard in (0, 1):
+        history.begin(shard, 50)
+    history.inherit(0, 5, events)
+    history.track({0: 5}, 0.0)
+    history.inherit(1, 5, events[:2])
+    assert history.tracks[0].floor == history.floor(0) == 20
+    assert history.tracks[0].events == events[2:]
+
+
 def test_inherit_from_later_floor_discards_events_before_gap() -> None:
     """The primary has meanwhile dropped the events that would have come next."""
     learner = History(10**9)
