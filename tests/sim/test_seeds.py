@@ -120,6 +120,12 @@ def test_watch_continues_from_its_pin_while_its_new_primary_is_backfilled_with_a
     assert not run_seed(179912465461, parts=["transactions", "watched", "recipes", "cached"]).failure
 
 
+def test_status_names_the_nodes_that_have_used_a_map_after_the_manager_gave_it_up() -> None:
+    outcome = run_seed(179912465858, parts=["disks"])
+    assert not outcome.failure
+    assert outcome.counters["diverged maps"] == 1
+
+
 def test_waiting_follower_resumes_if_a_new_primary_cannot_rule_out_a_loss() -> None:
     assert not run_seed(179912147371, parts=["transactions"]).failure
 

@@ -143,6 +143,26 @@ def test_manager_restored_from_an_abandoned_timeline_with_higher_versions_takes_
     assert cluster.read() == NEW
 
 
+def test_node_that_keeps_a_map_which_the_manager_gave_up_as_unused_is_reported_until_it_follows():
+    cluster = Durable()
+    abandoned = cluster.abandoned_state(ahead_ms=10**10)
+    cluster.restart_nodes()
+    cluster.stop_nodes()
+    cluster.replace_manager(abandoned)
+    newcomer = cluster.start_node("server4")
+    assert cluster.until(lambda: newcomer.core.map.descends_from(abandoned.map.version))
+    install = newcomer.core.installer.install
+    newcomer.core.installer.install = lambda *args: None
+    cluster.start_nodes("server1", "server2", "server3")
+    assert cluster.until(cluster.served)
+    cluster.advance(2000)
+    assert cluster.status()["diverged"] == ["server4"]
+    assert "DIVERGED" in cluster.command("reset", shards=[0])
+    newcomer.core.installer.install = install
+    assert cluster.until(lambda: "diverged" not in cluster.status())
+    assert cluster.read() == OLD
+
+
 def test_learner_that_got_nothing_under_abandoned_maps_rejoins_after_a_restart():
     cluster = Durable(nodes=2, shards=1)
     cluster.stop_nodes("server2")

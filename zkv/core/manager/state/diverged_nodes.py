@@ -45,7 +45,8 @@ class DivergedNodes:
         self._nodes: dict[int, _Node] = {}
         """By boot id."""
         self._harmless: set[int] = set()
-        """The versions of unknown maps under which no shard has writes that the manager's map would void."""
+        """The versions of unknown maps under which, when they were compared, no shard had writes that the manager's map
+        would void."""
         self.highest_version = 0
         """The highest version of a node's map that the manager has not adopted. Its next map must exceed that."""
 

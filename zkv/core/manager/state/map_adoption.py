@@ -95,9 +95,12 @@ class MapAdoption:
         if is_harmless and not state.recovery.is_done:
             self._record_known_map(state, header)
             return True
-        if not is_harmless and version <= MAX_ADOPTED_VERSION:
+        is_genuine = version <= MAX_ADOPTED_VERSION
+        if is_genuine:
+            # This includes a harmless map, because nodes may have used it after the manager gave it up as unused.
             join = read(Join, frame) if header.kind == wire.JOIN else None
             diverged.record(header, state.map, join, awake_ms)
+        if is_genuine and not is_harmless:
             state.recovery.record_newer_map(boot, awake_ms)
             if diverged.is_comparison_due(boot, awake_ms):
                 self._foreign.request_map(route, header, state.now_ms)
