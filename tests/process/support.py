@@ -225,10 +225,14 @@ def cluster_of_module(tmp_path_factory: pytest.TempPathFactory, **options: Any) 
         for name in [name for name in os.environ if name.startswith("ZKV_")]:
             patch.delenv(name)
         temporary = tmp_path_factory.mktemp("tmp")
-        patch.setattr(tempfile, "tempdir", str(temporary))
-        with LocalCluster(**STEADY | options) as cluster:
+        # Only the cluster gets this directory, because another fixture of the module may be closed after it.
+        with patch.context() as starting:
+            starting.setattr(tempfile, "tempdir", str(temporary))
+            cluster = LocalCluster(**STEADY | options)
+        with cluster:
             yield cluster
-        assert not [*temporary.iterdir()]
+        files = [*temporary.iterdir()]
+        assert not files, f"files are left: {files}"
 
 
 def own_network() -> list[str]:

@@ -111,7 +111,7 @@ def kv(cluster, namespace):
 
 @pytest.fixture(scope="module")
 def redis_port(event_loop_name):
-    """Each loop gets its own server, because its directory must be gone before that loop's cluster is closed."""
+    """Each loop gets its own server, as it gets its own cluster."""
     if lack := missing("redis-server"):
         pytest.skip(lack)
     (port,) = free_ports(1)
