@@ -163,6 +163,24 @@ def test_node_that_keeps_a_map_which_the_manager_gave_up_as_unused_is_reported_u
     assert cluster.read() == OLD
 
 
+def test_late_node_whose_unknown_map_has_changed_no_shard_is_not_reported_as_diverged():
+    cluster = Durable()
+    old = cluster.durable
+    cluster.replace_manager(old)
+    assert cluster.until(lambda: all(node.core.map.version > old.map.version for node in cluster.nodes.values()))
+    cluster.crash_manager()
+    cluster.stop_nodes()
+    cluster.restart_manager_on(old)
+    cluster.advance(ALONE_MS)
+    cluster.start_nodes("server1")
+    cluster.advance(400)
+    late = cluster.start_node("server2")
+    cluster.interceptor = lambda kind, sender, receiver, message: receiver is late
+    cluster.advance(3000)
+    assert not cluster.map.descends_from(late.core.map.version)
+    assert "diverged" not in cluster.status()
+
+
 def test_learner_that_got_nothing_under_abandoned_maps_rejoins_after_a_restart():
     cluster = Durable(nodes=2, shards=1)
     cluster.stop_nodes("server2")

@@ -96,8 +96,9 @@ class MapAdoption:
             self._record_known_map(state, header)
             return True
         is_genuine = version <= MAX_ADOPTED_VERSION
-        if is_genuine:
-            # This includes a harmless map, because nodes may have used it after the manager gave it up as unused.
+        # Nodes may have begun to use a map after the manager gave it up as unused.
+        may_have_writes = not is_harmless or 0 < self._unused_change <= version
+        if is_genuine and may_have_writes:
             join = read(Join, frame) if header.kind == wire.JOIN else None
             diverged.record(header, state.map, join, awake_ms)
         if is_genuine and not is_harmless:
