@@ -126,6 +126,10 @@ def test_status_names_the_nodes_that_have_used_a_map_after_the_manager_gave_it_u
     assert outcome.counters["diverged maps"] == 1
 
 
+def test_sole_replica_is_fenced_by_a_learner_after_its_full_disk_has_undone_a_commit() -> None:
+    assert not run_seed(179913164745, parts=["disks", "transactions"]).failure
+
+
 def test_waiting_follower_resumes_if_a_new_primary_cannot_rule_out_a_loss() -> None:
     assert not run_seed(179912147371, parts=["transactions"]).failure
 

@@ -495,8 +495,11 @@ class CommitChecker:
         for shard, version in zip(part.shards, part.versions, strict=True):
             self._check_hidden(core, shard, version)
 
-    def check_fenced(self, core: Node) -> None:
-        """Check that a primary does not treat writes that a backup refused as committed (SAFETY 6)."""
+    def check_fenced(self, core: Node, retracted: Set[tuple[int, int]]) -> None:
+        """Check that a primary does not treat writes that a backup refused as committed (SAFETY 6).
+
+        `retracted` has the (shard, version) of the commits that it has undone. No takeover needs those in a tail.
+        """
         for shard in core.primary.fenced:
             store = core.state.storage.store
             orphaned = {
@@ -507,7 +510,8 @@ class CommitChecker:
                 if of == shard
             }
             for version in self._uncommitted[shard].keys() - self._maybe_committed[shard]:
-                if store.committed[shard] < version <= store.positions[shard] and version not in orphaned:
+                is_in_doubt = store.committed[shard] < version <= store.positions[shard]
+                if is_in_doubt and version not in orphaned and (shard, version) not in retracted:
                     raise Violation(
                         "fencing",
                         f"{core.name} would drop refused version {version:#x} of shard {shard} "

@@ -307,7 +307,9 @@ class Primary:
     def retract(self, unlogged: Iterable[tuple[int, int]]) -> None:
         """Undo the commits of the last step's writes, given as (shard, version), because the WAL lacks them.
 
-        Only a sole replica commits before the append. No reply of that step is sent (SAFETY 34).
+        Only a sole replica commits before the append. No reply of that step is sent (SAFETY 34). The writes do not
+        return to the tail, because no later replica can lack them: a learner is reported only when it has acknowledged
+        the group's `committed_seqs`, which still cover them (SAFETY 22).
         """
         for shard, version in unlogged:
             group = self.group_of_committed(shard, version)
