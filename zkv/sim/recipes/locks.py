@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 
 from zkv import AsyncLock
+from zkv.core.clock_accuracy import FAST_MS
 from zkv.errors import LockLost, TimedOut
 from zkv.runtime.clock import now_s
 from zkv.sim.checks.after_step import INACCURATE_STARTS
@@ -28,11 +29,20 @@ class Locks:
         """The locks that have been acquired, except while they are being released."""
         self._idle: dict[Host, list[AsyncLock]] = defaultdict(list)
         """Lock objects to be used again, with what they remember of their failed attempts."""
+        self._skews_ms: dict[AsyncLock, int] = {}
+        """Lock -> how far the nodes' times were apart when it was last acquired or renewed."""
 
-    @property
-    def _has_accurate_clocks(self) -> bool:
-        """Whether the "Assumptions about clocks" of docs/reference/structures.md hold. Tokens do not need them."""
+    def _has_accurate_clocks(self, lock: AsyncLock) -> bool:
+        """Return whether the "Assumptions about clocks" of docs/reference/structures.md hold. Tokens need none."""
+        if self._skews_ms.get(lock, 0) > FAST_MS:  # clocks drift apart while no manager corrects them
+            return False
         return self._part.has_steady_time and not self._counters[INACCURATE_STARTS]
+
+    def _skew_ms(self) -> int:
+        """Return the largest difference between the cluster times of the running nodes."""
+        nodes = [node for node in self._part.sim.nodes.values() if node.alive and node.knows_time]
+        times_ms = [node.core.state.clock.at(node.now_ms()) for node in nodes]
+        return max(times_ms, default=0) - min(times_ms, default=0)
 
     def _require(self, condition: object, problem: str) -> None:
         self._part.require(condition, "wrong-lock", problem)
@@ -40,7 +50,7 @@ class Locks:
     def _check_exclusion(self) -> None:
         for lock, host in self._holders.items():
             newest = max(self._tokens[lock.name])
-            if lock.token != newest and self._has_accurate_clocks:
+            if lock.token != newest and self._has_accurate_clocks(lock):
                 is_held = host.evaluate(partial(getattr, lock, "held"))
                 self._require(not is_held, f"{host.pid} holds the token {lock.token}, but {newest} exists")
 
@@ -59,6 +69,7 @@ class Locks:
         """Check a lock after an acquisition or a renewal that began at this time."""
         self._require(lock.token == token, f"the token {token} has become {lock.token}")
         self._require(lock.held or now_s() >= began_s + lock.ttl_s, f"{lock} has expired early")
+        self._skews_ms[lock] = self._skew_ms()
         self._holders[lock] = current_host()
         self._check_exclusion()
 
@@ -99,7 +110,7 @@ class Locks:
             await self._release(lock)
         except LockLost:
             self._counters["locks lost"] += 1
-            self._require(now_s() >= valid_until_s or not self._has_accurate_clocks, f"{lock} was lost early")
+            self._require(now_s() >= valid_until_s or not self._has_accurate_clocks(lock), f"{lock} was lost early")
             self._require(lock.token is None, f"{lock} has a token after its loss")
         finally:
             if lock.token is None and rng.random() < 0.7:
