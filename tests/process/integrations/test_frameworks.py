@@ -49,6 +49,8 @@ KILLS = {
     ),
 }
 """The page of each program, and the replacement in its text that kills a node in the middle of it."""
+WARNINGS = ["-W", "error", "-W", "ignore:The opentelemetry._logs module is deprecated"]
+"""A warning ends a server, except for one that FastAPI 0.143 causes when it is imported."""
 DJANGO_PAGES = """
 def offers(request):
     return HttpResponse(cache.get_or_set("offers", "lamps"))
@@ -93,7 +95,7 @@ def serving(page, word, directory, **variables):
     arguments = shlex.split(command.removesuffix("&").removeprefix("python -m"))
     arguments.append(str(port) if word == "runserver" else f"--port={port}")
     assignments = [f"{name}={value}" for name, value in variables.items()]
-    python = ["env", f"--chdir={directory}", *assignments, sys.executable, "-W", "error", "-m"]
+    python = ["env", f"--chdir={directory}", *assignments, sys.executable, *WARNINGS, "-m"]
     with Children() as children:
         children.start_listening(word, [*python, *arguments], port)
         yield f"127.0.0.1:{port}"
