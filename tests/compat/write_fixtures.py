@@ -290,6 +290,23 @@ def write_resharded(target, scratch):
     set_last_data_dir(target / "run", "/srv/zkv/disk")
 
 
+def write_schedules(target, scratch):
+    """Write what 0.7 added: a run directory and files with the periodic jobs of `schedule_data`."""
+    from tests.compat import schedule_data
+    from zkv import LocalCluster
+
+    run_dir = scratch / "schedules"
+    target.mkdir()
+    with LocalCluster(2, 2, shards=4, run_dir=run_dir, data_dir=run_dir / "data") as cluster:
+        schedule_data.advance(cluster.manager)
+        with cluster.client(timeout_s=WAIT_S, namespace=schedule_data.NAMESPACE) as kv:
+            write_json(target / "facts.json", schedule_data.state_of(kv))
+        cli("admin", "dump", target / "dump.zkv", "--manager", cluster.manager)
+        cli("client", "export", target / "export.jsonl", "--manager", cluster.manager)
+    copy_run_directory(run_dir, target)
+    set_origin(target / "run/data/plan.json", "/srv/zkv/data", 1, "host1")
+
+
 def copy_run_directory(run_dir, target, data_name="data"):
     shutil.copytree(run_dir / data_name, target / "run" / data_name)
     for file in (run_dir / "lock", *run_dir.glob("last-start.json")):
@@ -355,6 +372,8 @@ def write_all(target):
         if version >= (0, 6):
             write_catch_up(target / "catch-up", Path(scratch))
             write_resharded(target / "resharded", Path(scratch))
+        if version >= (0, 7):
+            write_schedules(target / "schedules", Path(scratch))
     if (target / "run").exists():  # these features are as old as data directories
         write_etcd(target)
         write_places(target)
