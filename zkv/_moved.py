@@ -24,15 +24,12 @@ MOVED: dict[str, str] = {
     "zkv.core.node.outlier_survey": "zkv.core.node.measurements.outlier_survey",
     "zkv.core.node.stats": "zkv.core.node.measurements.stats",
     "zkv.core.node.traffic": "zkv.core.node.measurements.traffic",
-    "zkv.linearizability": "zkv.checkers.linearizability",
     "zkv.local.cluster": "zkv.launcher.local_cluster",
     "zkv.local.plan": "zkv.launcher.spec",
     "zkv.net": "zkv.runtime",
     "zkv.net.admin": "zkv.runtime.client.admin_link",
     "zkv.net.registers": "zkv.runtime.manager.stores",
     "zkv.net.registers.etcd": "zkv.runtime.manager.stores.etcd",
-    "zkv.serializability": "zkv.checkers.serializability",
-    "zkv.violations": "zkv.checkers.violations",
 }
 """Old module name -> current module name."""
 

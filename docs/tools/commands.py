@@ -18,7 +18,6 @@ from zkv.cli.common.spelling import PROGRAM, as_typed, examples_as_typed
 from zkv.cli.common.times import TIME_HELP, Time
 from zkv.cli.main import main as zkv
 from zkv.core.settings import format_number
-from zkv.sim.__main__ import main as simulator
 
 HEAD: Final = f"""\
 # Command reference
@@ -30,7 +29,7 @@ options prints the common ones for `--help`, and all for `--help-all`. [The guid
 commands](../guide/commands.md) introduces them. [Settings](settings.md) has the ranges of the settings, and the [exit
 statuses](settings.md#exit-statuses) that all commands share.
 
-[`zkv`](#zkv) leads to all commands except [the simulator](#python--m-zkvsim). `python -m zkv` is the same program.
+[`zkv`](#zkv) leads to all commands. `python -m zkv` is the same program.
 The programs `zkv-client`, `zkv-admin`, `zkv-launch`, `zkv-bench`, `zkv-web`, `zkv-gateway`, `zkv-node` and
 `zkv-manager` are other names for `zkv client`, `zkv admin` and so on. In a checkout, `launch/launch.py` runs
 `zkv launch`.
@@ -64,7 +63,7 @@ def to_markdown() -> str:
         for name, command in commands:
             names.setdefault(command, name)
         for name, command in commands:
-            level = 2 if command is simulator else max(2, len(name.split()))
+            level = max(2, len(name.split()))
             parts.append(f"{'#' * level} {name}")
             if names[command] == name:
                 parts += _command(name, command, common, names)
@@ -82,7 +81,7 @@ def spelled_as_zkv() -> click.Context:
 
 def all_commands() -> list[tuple[str, click.Command]]:
     """Return the commands with their full names, in the order of the page."""
-    return [*_walk("zkv", zkv), ("python -m zkv.sim", simulator)]
+    return list(_walk("zkv", zkv))
 
 
 def _subcommands(command: click.Command) -> dict[str, click.Command]:

@@ -2,7 +2,7 @@
 
 The cluster has four nodes and three replicas, and a node is killed every four to eight seconds. Each worker is a
 process. Every few seconds, one of them is killed or paused, usually in the middle of a commit. The workers, the faults
-and the check are those of the chaos test (zkv/bench/chaos/groups): a worker completes each entry in a transaction that
+and the check are those of the chaos test (tests/chaos/groups): a worker completes each entry in a transaction that
 also writes a receipt, and exactly one receipt must exist for each entry and each group. The faults continue until the
 last entry has been handled. That takes about seven minutes on two cores, or two with --batch 20.
 
@@ -27,14 +27,14 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.progress import announced
+from tests.chaos.crews.member import MemberJob
+from tests.chaos.groups.crew import GroupCrew
+from tests.chaos.groups.worker import WORKERS
+from tests.chaos.nemesis import Nemesis
+from tests.chaos.processes import WorkerPool
+from tests.chaos.run import cluster_id
+from tests.checkers.violations import Violation
 from zkv import Client, LocalCluster, ZkvError
-from zkv.bench.chaos.crews.member import MemberJob
-from zkv.bench.chaos.groups.crew import GroupCrew
-from zkv.bench.chaos.groups.worker import WORKERS
-from zkv.bench.chaos.nemesis import Nemesis
-from zkv.bench.chaos.processes import WorkerPool
-from zkv.bench.chaos.run import cluster_id
-from zkv.checkers.violations import Violation
 
 NODES: Final = 4
 SHARDS: Final = 8

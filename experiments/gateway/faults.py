@@ -1,7 +1,7 @@
 """Run RQ jobs and transfers through two gateways, while nodes and one of the gateways are killed.
 
 The cluster has four nodes and three replicas, and each gateway has an RQ worker. The faults, the other Redis clients
-and their checks are those of the chaos test (zkv/bench/chaos/gateways). These clients transfer with WATCH and MULTI and
+and their checks are those of the chaos test (tests/chaos/gateways). These clients transfer with WATCH and MULTI and
 with a script, and audit the total. Every transfer also increments a counter, which must end between the number of
 acknowledged transfers and that number plus the ones whose outcome is unknown.
 
@@ -36,21 +36,21 @@ from rq import Queue, get_current_job
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.progress import announced
 from experiments.shared.record import ROOT
+from tests.chaos.check import ClusterRecords
+from tests.chaos.crews.member import MemberJob
+from tests.chaos.gateways.caller import CONFLICT, LOST_REPLY, NO_REPLY
+from tests.chaos.gateways.check import KILLED_CLIENT, GatewayResults, check_gateways
+from tests.chaos.gateways.connection import GatewayAddress
+from tests.chaos.gateways.crew import GATEWAY_KILLS, GatewayCrew
+from tests.chaos.gateways.teller import MULTI, SCRIPT, transfer_counter
+from tests.chaos.nemesis import Nemesis
+from tests.chaos.processes import WorkerPool
+from tests.chaos.run import cluster_id
+from tests.chaos.teller import AUDIT
+from tests.checkers.serializability import OK
+from tests.checkers.violations import Violation
 from tests.support.processes import Children
 from zkv import LocalCluster
-from zkv.bench.chaos.check import ClusterRecords
-from zkv.bench.chaos.crews.member import MemberJob
-from zkv.bench.chaos.gateways.caller import CONFLICT, LOST_REPLY, NO_REPLY
-from zkv.bench.chaos.gateways.check import KILLED_CLIENT, GatewayResults, check_gateways
-from zkv.bench.chaos.gateways.connection import GatewayAddress
-from zkv.bench.chaos.gateways.crew import GATEWAY_KILLS, GatewayCrew
-from zkv.bench.chaos.gateways.teller import MULTI, SCRIPT, transfer_counter
-from zkv.bench.chaos.nemesis import Nemesis
-from zkv.bench.chaos.processes import WorkerPool
-from zkv.bench.chaos.run import cluster_id
-from zkv.bench.chaos.teller import AUDIT
-from zkv.checkers.serializability import OK
-from zkv.checkers.violations import Violation
 
 SHARDS: Final = 4
 GENERATION_S: Final = 10.0

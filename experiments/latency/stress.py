@@ -2,7 +2,7 @@
 
 The script starts its own cluster. The load is open-loop: requests are concurrent, each is due at a fixed time, and
 latency is measured from that time. The allowed results of a get follow from the times and TTLs of the sets (see
-zkv/bench/chaos/register_check.py).
+tests/chaos/register_check.py).
 
 \b
     python experiments/latency/stress.py                    100 get/s, 30 set/s with a TTL of 2 s, for 60 s
@@ -35,9 +35,9 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.progress import announced, progress, step
 from experiments.shared.record import experiment, record
+from tests.chaos.churn import Churn, ring, written
+from tests.chaos.register_check import MARGIN_MS, NEVER, Get, Put, Verdict, judge
 from zkv import AsyncClient, LocalCluster, ZkvError
-from zkv.bench.chaos.churn import Churn, ring, written
-from zkv.bench.chaos.register_check import MARGIN_MS, NEVER, Get, Put, Verdict, judge
 from zkv.bench.clients import Show, exact_loop
 from zkv.bench.pacing import SECOND_NS
 from zkv.bench.tally import GET, PUT, Tally, table_of

@@ -1,6 +1,6 @@
 """Run a chaos test and check every guarantee under combined faults.
 
-This runs `zkv-bench campaign` and records its results. Real processes are killed, paused and partitioned under load,
+This runs `python -m tests.chaos` and records its results. Real processes are killed, paused and partitioned under load,
 and everything that the clients observed is checked. This includes transactions, ranges, collections and a work queue,
 whose clients are killed and interrupted, and the reads that clients answer from their caches.
 
@@ -23,8 +23,8 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
-from zkv.bench.chaos.outages import ALL, BASELINE
-from zkv.cli.commands.chaos import format_report, run_chaos_test
+from tests.chaos.__main__ import format_report, run_chaos_test
+from tests.chaos.outages import ALL, BASELINE
 
 QUICK_MINUTES: Final = 0.5
 QUOTED: Final = {"killed": "kills", "paused": "pauses", "cut_off": "nodes cut off", "calm": BASELINE, "all": ALL}

@@ -1,6 +1,6 @@
 """Search for safety violations in the simulator, with new random seeds.
 
-This runs `python -m zkv.sim`, as `make prove` does, and records its summary.
+This runs `python -m tests.simulator`, as `make prove` does, and records its summary.
 
 \b
     python experiments/soak/prove.py                 ten minutes
@@ -26,7 +26,7 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.progress import announced
 from experiments.shared.record import ROOT, experiment, record
-from zkv.sim.checks.rule_coverage import RULE_COUNTERS
+from tests.simulator.checks.rule_coverage import RULE_COUNTERS
 
 QUICK_MINUTES: Final = 0.5
 SEED_S: Final = 2.8
@@ -58,7 +58,11 @@ def main(minutes: float, quick: bool, seeds: int | None, transactions: bool) -> 
     options += ["--cached", 3]
     options += ["--first-seed", 100 * int(time.time()), "--jobs", os.cpu_count(), "--json"]
     done = subprocess.run(
-        [sys.executable, "-m", "zkv.sim", *map(str, options)], cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False
+        [sys.executable, "-m", "tests.simulator", *map(str, options)],
+        cwd=ROOT,
+        stdout=subprocess.PIPE,
+        text=True,
+        check=False,
     )
     figures = json.loads(done.stdout)
     for name in ("seeds", "simulated_hours", "operations", "violations"):

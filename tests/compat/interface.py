@@ -37,7 +37,7 @@ MODULES = (
     "zkv.bench.clients",
 )
 """Together with the modules in `zkv.integrations`."""
-RUNNABLE_MODULES = ("zkv.demo", "zkv.sim.__main__", "zkv.remote.keeper")
+RUNNABLE_MODULES = ("zkv.demo", "tests.simulator.__main__", "zkv.remote.keeper")
 PRIVATE_VARIABLES = {"ZKV_BOOT_ID", "ZKV_CUTS_FD", "ZKV_CUTS_FILE", "ZKV_PARENT_PID"}
 """A launcher sets these for its own child processes."""
 PROTOCOLS = {
@@ -246,7 +246,9 @@ def describe_entry_points(groups):
     for name in filter(is_importable, RUNNABLE_MODULES):
         yield f"module {name}", {}
     # The simulator's choices name its internals.
-    yield from describe_command("zkv.sim", importlib.import_module("zkv.sim.__main__").main, with_values=False)
+    yield from describe_command(
+        "tests.simulator", importlib.import_module("tests.simulator.__main__").main, with_values=False
+    )
 
 
 def is_importable(name):

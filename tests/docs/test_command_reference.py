@@ -12,7 +12,6 @@ import pytest
 from docs.tools import commands
 from tests.docs.pages import ROOT
 from tests.process.support import WAIT_S, environment
-from zkv.sim.__main__ import main as simulator
 
 PAGE = (ROOT / "docs/reference/commands.md").read_text(encoding="utf-8")
 SECTIONS = dict(re.findall(r"(?ms)^#+ ([^\n]*)\n(.*?)(?=^#|\Z)", PAGE))
@@ -41,7 +40,7 @@ def section_of(name):
 
 
 def test_every_command_has_a_section_with_all_its_options():
-    roots = {name.replace("-", " "): program for name, program in programs().items()} | {"python -m zkv.sim": simulator}
+    roots = {name.replace("-", " "): program for name, program in programs().items()}
     found = dict(item for name, root in roots.items() for item in tree(name, root))
     assert len(found) > 150
     for name, command in found.items():

@@ -81,7 +81,7 @@ def package(tmp_path):
     """Yield a copy of the package `zkv`."""
     copy = shutil.copytree(ROOT / "zkv", tmp_path / "zkv", ignore=shutil.ignore_patterns("__pycache__"))
     yield copy
-    shutil.rmtree(copy)
+    shutil.rmtree(tmp_path)
 
 
 def test_example_of_an_operation_passes_the_checks_of_the_simulator(package):
@@ -89,9 +89,10 @@ def test_example_of_an_operation_passes_the_checks_of_the_simulator(package):
     insert_after(package / "core/operations.py", "DELETES", example("def _getdel") + "DELETES |= {GETDEL}")
     declaration = "DECLARATIONS[operations.GETDEL] = DECLARATIONS[operations.DELETE]"
     insert_after(package / "core/node/access/needs.py", "DECLARATIONS", declaration)
-    insert_after(package / "sim/workload.py", "WRITES", "WRITES += (operations.GETDEL,) * 5")
+    simulator = shutil.copytree(ROOT / "tests/simulator", package.parent / "tests/simulator")
+    insert_after(simulator / "workload.py", "WRITES", "WRITES += (operations.GETDEL,) * 5")
 
-    output = run_python(package, "-m", "zkv.sim", "--seeds", "3", "--json")
+    output = run_python(package, "-m", "tests.simulator", "--seeds", "3", "--json")
 
     summary = json.loads(output.splitlines()[-1])
     assert summary["violations"] == 0

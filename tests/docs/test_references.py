@@ -14,8 +14,8 @@ from typing import Final
 
 import pytest
 
-from zkv.sim.checks.rule_coverage import RULE_COUNTERS
-from zkv.sim.mutations.blind_catalog import MUTATIONS
+from tests.simulator.checks.rule_coverage import RULE_COUNTERS
+from tests.simulator.mutations.blind_catalog import MUTATIONS
 
 ROOT: Final = Path(__file__).parents[2]
 FOLDERS: Final = ("docs", "examples", "experiments", "launch", "tests", "zkv")

@@ -24,6 +24,7 @@ from typing import Any
 import msgpack
 
 from tests.scenario.managed_cluster import ManagedCluster
+from tests.simulator.processes import ClientProcess, SimulatedProcess
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
@@ -34,7 +35,6 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import packed
 from zkv.core.protocol.steps import Op, RangeRead, Read, TransactionStep, range_digest
 from zkv.core.shardmap import ShardMap, shard_of
-from zkv.sim.processes import ClientProcess, SimulatedProcess
 
 # A client core holds a packer, which cannot be copied but has no state between calls.
 copyreg.pickle(msgpack.Packer, lambda _: (msgpack.Packer, ()))

@@ -15,11 +15,11 @@ from functools import cache
 from typing import Any, Final, NamedTuple
 
 from tests.fuzz.mutants import FrameMutator, FuzzedCluster, run_workload, step
+from tests.simulator.processes import SimulatedProcess
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.addresses import ClientRoute, ReaderRoute
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
-from zkv.sim.processes import SimulatedProcess
 
 CORES: Final = {"node": "NodeProcess", "manager": "ManagerProcess", "client": "ClientProcess"}
 NAMES: Final = ("decoders", *CORES)

@@ -8,10 +8,10 @@ import pytest
 
 from tests.scenario.collection_calls import C, evaluation, send
 from tests.scenario.transaction_calls import cluster
+from tests.simulator.transactions.derived_state import check_derived_state, garbage_in
 from zkv.core import operations
 from zkv.core.keys import END
 from zkv.core.protocol.collections import PREFIX_OF, VERBS
-from zkv.sim.transactions.derived_state import check_derived_state, garbage_in
 
 NUMBERS = [0, 1, 2, -1, 100, -100, 2**31, 2**53 + 1, 2**63 - 1, -(2**63), 2**64 - 1, -0.0, 1.5, 1e308, inf, -inf]
 SCALARS = [None, True, False, "", "x", b"", b"\0", b"a", b"b", END, b"a" * 200, *NUMBERS]

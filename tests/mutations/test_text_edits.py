@@ -2,8 +2,8 @@
 
 from unittest.mock import Mock
 
-from zkv.sim.mutations.blind_catalog import MUTATIONS
-from zkv.sim.mutations.patch import Patch
+from tests.simulator.mutations.blind_catalog import MUTATIONS
+from tests.simulator.mutations.patch import Patch
 
 MOST_TEXT_EDITS = 47
 """Lower this when you convert a mutation."""

@@ -84,7 +84,7 @@ def test_process_holds_every_module_that_it_can_import(module, parts):
 
 @pytest.fixture
 def installation(tmp_path):
-    shutil.copytree(PACKAGE, tmp_path / "zkv", ignore=shutil.ignore_patterns("sim", "bench", "gateway"))
+    shutil.copytree(PACKAGE, tmp_path / "zkv", ignore=shutil.ignore_patterns("bench", "gateway"))
     return tmp_path
 
 
@@ -98,7 +98,7 @@ for path in pathlib.Path({str(installation)!r}).rglob("*.py"):
 kv.queue("jobs"), kv.hash("users"), kv.stream("events"), zkv.AsyncClient
 assert pickle.loads(pickle.dumps(zkv.Job)) is zkv.Job
 try:
-    import zkv.checkers
+    import tests.checkers
 except ImportError as error:
     print(type(error).__name__)
 """
@@ -106,4 +106,4 @@ except ImportError as error:
 
 
 def test_reinstalling_the_same_release_refuses_nothing(installation):
-    python("import os, zkv; os.utime('zkv/__init__.py'); import zkv.checkers", cwd=installation)
+    python("import os, zkv; os.utime('zkv/__init__.py'); import tests.checkers", cwd=installation)

@@ -11,9 +11,9 @@ from unittest.mock import patch
 
 import click
 
-from zkv.sim.composition import BULK, PARTS
-from zkv.sim.network import Network
-from zkv.sim.seeds import run_seed
+from tests.simulator.composition import BULK, PARTS
+from tests.simulator.network import Network
+from tests.simulator.seeds import run_seed
 
 HEADER_BYTES = 4
 """The magic, the protocol version and the message type."""

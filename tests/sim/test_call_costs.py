@@ -12,13 +12,13 @@ from collections import Counter
 
 import pytest
 
+from tests.simulator.hosts.host import Host
+from tests.simulator.processes import NodeProcess
+from tests.simulator.recipes.programs import Programs
 from tests.support.hosts import on_host
 from tests.support.wording import GOLDEN, UPDATE
 from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
-from zkv.sim.hosts.host import Host
-from zkv.sim.processes import NodeProcess
-from zkv.sim.recipes.programs import Programs
 
 TABLE = GOLDEN / "call_costs.csv"
 COLUMNS = ("client_calls", "node_calls", "direct_requests", "other_requests", "batches")
@@ -114,10 +114,10 @@ class Meter:
             self._in_check.pop()
         elif event == "call":
             name, module, caller = frame.f_code.co_name, module_of(frame), frame.f_back
-            is_product = module.startswith("zkv.") and not module.startswith("zkv.sim")
+            is_product = module.startswith("zkv.") and not module.startswith("tests.simulator")
             # The simulator's subclasses pass the real work on to the method of the same name, or to `execute`.
             is_passed_on = name in ("execute", caller.f_code.co_name)
-            is_check = is_product and module_of(caller).startswith("zkv.sim") and not is_passed_on
+            is_check = is_product and module_of(caller).startswith("tests.simulator") and not is_passed_on
             self._in_check.append(is_check or self._in_check[-1])
             if is_product and not self._in_check[-1] and name.isidentifier():  # Python 3.12 inlines comprehensions
                 self.counts[self._column] += 1
@@ -154,8 +154,8 @@ SETTINGS = ClusterSettings(
 
 @on_host(QuietPrograms, SETTINGS, _namespace="recipes", timeout_s=3.0)
 async def test_operations_cost_what_the_table_records(part, monkeypatch):
-    monkeypatch.setattr("zkv.sim.processes.STEP_DELAY_MS", (0.01, 0.01))
-    monkeypatch.setattr("zkv.sim.faults.forged_frames.STEP_INTERVAL", 10**9)
+    monkeypatch.setattr("tests.simulator.processes.STEP_DELAY_MS", (0.01, 0.01))
+    monkeypatch.setattr("tests.simulator.faults.forged_frames.STEP_INTERVAL", 10**9)
     await part.kv.mput(dict.fromkeys(KEYS, 1))
     await asyncio.sleep(0.5)  # the direct connections are opened
     meter = Meter(part.sim)
@@ -181,7 +181,7 @@ LOADS = {
 
 @on_host(QuietPrograms, SETTINGS, _namespace="recipes", timeout_s=3.0)
 async def test_freeing_collections_needs_fewer_calls_than_loading_them(part, monkeypatch):
-    monkeypatch.setattr("zkv.sim.faults.forged_frames.STEP_INTERVAL", 10**9)
+    monkeypatch.setattr("tests.simulator.faults.forged_frames.STEP_INTERVAL", 10**9)
     meter = Meter(part.sim)
 
     async def node_calls(work):

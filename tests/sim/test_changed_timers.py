@@ -4,14 +4,14 @@ import random
 
 import pytest
 
+from tests.simulator.run import Part, SimRun
+from tests.simulator.variants.cached_run import CachedPart
+from tests.simulator.variants.disk_run import DiskCluster
 from zkv.core import features
 from zkv.core.manager.state.given_settings import GivenSettings
 from zkv.core.settings import TIMERS, ClusterSettings, ManagerConfig
 from zkv.core.shardmap import UP
 from zkv.core.timers import Timers
-from zkv.sim.run import Part, SimRun
-from zkv.sim.variants.cached_run import CachedPart
-from zkv.sim.variants.disk_run import DiskCluster
 
 SHORT = ClusterSettings().timers
 LONG = Timers(heartbeat_ms=900, round_trip_ms=300, suspect_ms=3000, dead_ms=6000, lease_ms=5000)

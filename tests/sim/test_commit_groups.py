@@ -5,17 +5,17 @@ from functools import partial
 
 import pytest
 
+from tests.checkers.serializability import OK
+from tests.checkers.violations import Violation
 from tests.sim.test_model import Script, call
-from zkv.checkers.serializability import OK
-from zkv.checkers.violations import Violation
+from tests.simulator.transactions.functions import GaveUp
+from tests.simulator.transactions.interruptions import Cancelled
+from tests.simulator.transactions.model import VALUE
+from tests.simulator.transactions.random_calls import HASH, QUEUE
 from zkv.client.contention.parking import Park
 from zkv.client.plans import Pause
 from zkv.core import operations
 from zkv.errors import WrongType
-from zkv.sim.transactions.functions import GaveUp
-from zkv.sim.transactions.interruptions import Cancelled
-from zkv.sim.transactions.model import VALUE
-from zkv.sim.transactions.random_calls import HASH, QUEUE
 
 A, B, C = b"a", b"b", b"c"
 

@@ -7,12 +7,15 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from zkv.sim.__main__ import main
-from zkv.sim.composition import BULK, PARTS, compose, selected_parts, with_added_parts
-from zkv.sim.faults.rare_schedules import SCHEDULES
+from tests.simulator.__main__ import main
+from tests.simulator.composition import BULK, PARTS, compose, selected_parts, with_added_parts
+from tests.simulator.faults.rare_schedules import SCHEDULES
 
 MAKEFILE = (Path(__file__).parents[2] / "Makefile").read_text(encoding="utf-8")
-PROVE = {name: int(n) for name, n in re.findall(r"--(\w+) (\d+)", re.search(r"zkv.sim .*--first-seed.*", MAKEFILE)[0])}
+PROVE = {
+    name: int(n)
+    for name, n in re.findall(r"--(\w+) (\d+)", re.search(r"tests.simulator .*--first-seed.*", MAKEFILE)[0])
+}
 
 
 @pytest.mark.parametrize("mix", [PROVE, *({name: 1} for name in PARTS)], ids=["prove", *PARTS])
@@ -40,9 +43,9 @@ def test_replay_command_runs_the_same_parts(monkeypatch):
         runs.append((seed, parts))
         raise AssertionError
 
-    monkeypatch.setattr("zkv.sim.seeds.compose", fail)
+    monkeypatch.setattr("tests.simulator.seeds.compose", fail)
     output = CliRunner().invoke(main, "--seeds 30 --groups 2 --quotas 2 --bulk 9").stdout
-    for arguments in re.findall("replay: python -m zkv.sim (.*)", output):
+    for arguments in re.findall("replay: python -m tests.simulator (.*)", output):
         CliRunner().invoke(main, arguments)
     assert runs[:30] == runs[30:] != []
 

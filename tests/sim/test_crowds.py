@@ -6,15 +6,15 @@ from collections import Counter
 import pytest
 
 from tests.sim.test_transactions import formed_cluster, open_transactions
+from tests.simulator.processes import ClientProcess
+from tests.simulator.transactions.crowds import Crowds
+from tests.simulator.transactions.functions import COUNTER, Actions
+from tests.simulator.transactions.interpreter import Interpreter
+from tests.simulator.transactions.timeline import Timeline
 from zkv.client.plans import Pause
 from zkv.client.transactions.group_commit import groups
 from zkv.core.shardmap import shard_of
 from zkv.errors import TimedOut
-from zkv.sim.processes import ClientProcess
-from zkv.sim.transactions.crowds import Crowds
-from zkv.sim.transactions.functions import COUNTER, Actions
-from zkv.sim.transactions.interpreter import Interpreter
-from zkv.sim.transactions.timeline import Timeline
 
 
 class Crowd:

@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
+from tests.simulator.gateway.part import GatewayPart
+from tests.simulator.gateway.redis import Redis
+from tests.simulator.recipes.part import RecipePart
 from tests.support.hosts import on_host
 from zkv.client.transactions.contender import LATE_CLEANUP_S
 from zkv.errors import TimedOut, Unavailable
 from zkv.runtime.clock import now_s
-from zkv.sim.gateway.part import GatewayPart
-from zkv.sim.gateway.redis import Redis
-from zkv.sim.recipes.part import RecipePart
 
 SLACK_S = 0.05
 RELEASE_S = 2 * LATE_CLEANUP_S + SLACK_S

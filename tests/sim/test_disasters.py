@@ -2,11 +2,11 @@
 
 import pytest
 
-import zkv.sim.mutations.restore_catalog  # noqa: F401  # registers the mutations
-from zkv.checkers.violations import Violation
-from zkv.sim.composition import compose
-from zkv.sim.mutations.catalog import mutated
-from zkv.sim.variants.disaster_run import DisasterRun
+import tests.simulator.mutations.restore_catalog  # noqa: F401  # registers the mutations
+from tests.checkers.violations import Violation
+from tests.simulator.composition import compose
+from tests.simulator.mutations.catalog import mutated
+from tests.simulator.variants.disaster_run import DisasterRun
 
 
 def run_disasters(seeds):

@@ -5,14 +5,14 @@ import asyncio
 import pytest
 
 from tests.sim.test_call_costs import QuietPrograms
+from tests.simulator.gateway.part import GatewayPart
+from tests.simulator.gateway.redis import Redis
 from tests.support.hosts import on_host
 from zkv import Unavailable
 from zkv.client.flush import Flush, check_complete
 from zkv.core.node.serving import scan
 from zkv.core.node.serving.handlers import multi_shard_scans
 from zkv.core.settings import ClusterSettings
-from zkv.sim.gateway.part import GatewayPart
-from zkv.sim.gateway.redis import Redis
 
 OLD = dict.fromkeys((f"old{number}" for number in range(120)), 1)
 on_three_nodes = on_host(

@@ -4,12 +4,12 @@ from contextlib import nullcontext
 
 import pytest
 
+from tests.checkers.serializability import OK
+from tests.checkers.violations import Violation
 from tests.sim.test_model import Script
-from zkv.checkers.serializability import OK
-from zkv.checkers.violations import Violation
+from tests.simulator.transactions.history import SeenFlush
 from zkv.client.plans import One
 from zkv.core import operations
-from zkv.sim.transactions.history import SeenFlush
 
 KEY = b"cell0"
 

@@ -5,6 +5,8 @@ import asyncio
 import pytest
 
 from tests.sim.test_flush import begin, delete, finish, on_three_nodes
+from tests.simulator.gateway.part import GatewayPart
+from tests.simulator.gateway.redis import Error, Redis
 from tests.support.hosts import on_host
 from zkv import Unavailable
 from zkv.client.arguments import checked_prefix
@@ -14,8 +16,6 @@ from zkv.client.plans import One, Pause
 from zkv.client.transactions import portions
 from zkv.core import operations
 from zkv.core.node.storage import open_flushes
-from zkv.sim.gateway.part import GatewayPart
-from zkv.sim.gateway.redis import Error, Redis
 
 OTHERS = dict.fromkeys((f"other{number}" for number in range(12)), 1)
 """These keys are in all shards, so a transaction that writes them needs a two-phase commit."""

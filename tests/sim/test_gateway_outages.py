@@ -4,14 +4,14 @@ import asyncio
 
 import pytest
 
+from tests.simulator.gateway.dialogues import observe_pipeline
+from tests.simulator.gateway.part import GatewayPart
+from tests.simulator.gateway.redis import CLOSED, Redis
+from tests.simulator.gateway.timeouts import Timeouts
 from tests.support.hosts import on_host, outage
 from zkv.core.node.storage import sessions
 from zkv.core.settings import ClusterSettings
 from zkv.gateway import limits
-from zkv.sim.gateway.dialogues import observe_pipeline
-from zkv.sim.gateway.part import GatewayPart
-from zkv.sim.gateway.redis import CLOSED, Redis
-from zkv.sim.gateway.timeouts import Timeouts
 
 holding_all = on_host(GatewayPart, hold="always", orders_by_key=False, held_call_s=limits.HELD_CALL_S)
 holding_queues = on_host(GatewayPart, hold="auto", orders_by_key=False, held_call_s=limits.HELD_CALL_S)

@@ -11,6 +11,8 @@ import os
 from collections import Counter
 from contextlib import contextmanager
 
+from tests.simulator.gateway.redis import Error, Redis
+from tests.simulator.gateway.servers import Servers
 from tests.support.gateway_reads import FILLING, MISSING, PRESENT, READS, for_keys
 from tests.support.hosts import on_host
 from tests.support.wording import GOLDEN, UPDATE
@@ -18,8 +20,6 @@ from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
 from zkv.gateway import limits
 from zkv.gateway.table import COMMANDS
-from zkv.sim.gateway.redis import Error, Redis
-from zkv.sim.gateway.servers import Servers
 
 TABLE = GOLDEN / "gateway_reads.csv"
 SETTINGS = ClusterSettings(
@@ -87,9 +87,9 @@ def test_every_reading_command_is_covered():
 
 @on_host(QuietGateways, SETTINGS, hold="never", orders_by_key=False, timeout_s=3.0)
 async def test_reads_replicate_nothing_and_need_the_recorded_requests(part, monkeypatch):
-    monkeypatch.setattr("zkv.sim.processes.STEP_DELAY_MS", (0.01, 0.01))
-    monkeypatch.setattr("zkv.sim.faults.forged_frames.STEP_INTERVAL", 10**9)
-    monkeypatch.setattr("zkv.sim.hosts.tcp.SPLIT_SHARE", 0)
+    monkeypatch.setattr("tests.simulator.processes.STEP_DELAY_MS", (0.01, 0.01))
+    monkeypatch.setattr("tests.simulator.faults.forged_frames.STEP_INTERVAL", 10**9)
+    monkeypatch.setattr("tests.simulator.hosts.tcp.SPLIT_SHARE", 0)
     client = Redis(part.targets[0])
     await client(*FILLING)
     await asyncio.sleep(5)  # until the tombstones of its transactions are dropped

@@ -6,6 +6,14 @@ from dataclasses import replace
 import pytest
 
 from tests.sim.test_transactions import formed_cluster
+from tests.simulator import run as simulation
+from tests.simulator.checks.committed_state import CommitChecker
+from tests.simulator.groups.accounts import SCRATCH_GROUP, GroupName
+from tests.simulator.groups.actors import GroupOptions, SimGroup, StreamOptions
+from tests.simulator.groups.workload import GROUPS, GroupWorkload
+from tests.simulator.transactions import clients
+from tests.simulator.transactions.waiters import NEVER_S, steps_of
+from tests.simulator.variants.group_run import GroupPart
 from zkv.client.collections.calls import call_plan
 from zkv.client.plans import One
 from zkv.client.streams.ids import packed_id
@@ -13,14 +21,6 @@ from zkv.core import operations
 from zkv.core.node.collections import groups
 from zkv.core.protocol.groups import GroupCounts
 from zkv.core.protocol.streams import ZERO_ID
-from zkv.sim import run as simulation
-from zkv.sim.checks.committed_state import CommitChecker
-from zkv.sim.groups.accounts import SCRATCH_GROUP, GroupName
-from zkv.sim.groups.actors import GroupOptions, SimGroup, StreamOptions
-from zkv.sim.groups.workload import GROUPS, GroupWorkload
-from zkv.sim.transactions import clients
-from zkv.sim.transactions.waiters import NEVER_S, steps_of
-from zkv.sim.variants.group_run import GroupPart
 
 KEY = b"events"
 NAME = GroupName(KEY, b"billing")

@@ -7,21 +7,21 @@ import sys
 
 import pytest
 
+from tests.simulator.disk import Volume
+from tests.simulator.gateway import dialogues
+from tests.simulator.gateway.part import GatewayPart
+from tests.simulator.gateway.redis import CLOSED, Redis
+from tests.simulator.recipes.locks import Locks
+from tests.simulator.recipes.mirrors import Mirrors
+from tests.simulator.recipes.part import RecipePart
+from tests.simulator.variants.disk_run import DiskCluster
 from tests.support.hosts import on_host
 from zkv.core.settings import ClusterSettings
 from zkv.errors import TimedOut
-from zkv.sim.disk import Volume
-from zkv.sim.gateway import dialogues
-from zkv.sim.gateway.part import GatewayPart
-from zkv.sim.gateway.redis import CLOSED, Redis
-from zkv.sim.recipes.locks import Locks
-from zkv.sim.recipes.mirrors import Mirrors
-from zkv.sim.recipes.part import RecipePart
-from zkv.sim.variants.disk_run import DiskCluster
 
 REPLAY = """
 import sys
-from zkv.sim.composition import compose
+from tests.simulator.composition import compose
 for _ in range(int(sys.argv[1])):
     sim = compose(19, ["gateway", "recipes"]).run()
     print(sim.rng.random(), sorted(sim.counters.items()))

@@ -4,13 +4,13 @@ from collections import Counter
 
 import pytest
 
+from tests.simulator.checks.in_step import QUIET_COUNTERS, QUIET_WAL_COUNTERS
+from tests.simulator.required_counters import missing_counters
+from tests.simulator.seeds import run_seed
 from zkv.core.client import fast_path
 from zkv.core.client.client import ClientCore
 from zkv.core.client.fast_batches import FastBatches
 from zkv.core.node.fast_path import FastPath
-from zkv.sim.checks.in_step import QUIET_COUNTERS, QUIET_WAL_COUNTERS
-from zkv.sim.required_counters import missing_counters
-from zkv.sim.seeds import run_seed
 
 PATHS = [
     *((FastPath, name) for name in vars(FastPath) if name.startswith(("try_", "_try_"))),
@@ -47,7 +47,7 @@ def test_seeds_reach_the_quiet_step_and_every_fast_path(monkeypatch):
     required += [*QUIET_COUNTERS.values(), *QUIET_WAL_COUNTERS.values()]
     for seed in SEEDS:
         outcome = run_seed(seed, parts=MIXES[seed % len(MIXES)])
-        assert not outcome.failure, f"replay: python -m zkv.sim{outcome.options} --seed {seed}"
+        assert not outcome.failure, f"replay: python -m tests.simulator{outcome.options} --seed {seed}"
         counters.update(outcome.counters)
         if not missing_counters(counters, required):
             break

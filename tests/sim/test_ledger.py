@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from zkv.checkers.linearizability import OK, UNKNOWN, History, Operation
-from zkv.checkers.violations import Violation
+from tests.checkers.linearizability import OK, UNKNOWN, History, Operation
+from tests.checkers.violations import Violation
+from tests.simulator.checks.write_ledger import DumpedShard, WriteLedger
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
-from zkv.sim.checks.write_ledger import DumpedShard, WriteLedger
 
 OLD, NEW = 1 << wire.COUNTER_BITS, 2 << wire.COUNTER_BITS
 """The base versions of two epochs."""

@@ -7,23 +7,23 @@ from pathlib import Path
 
 import pytest
 
+from tests.checkers.serializability import OK
+from tests.checkers.violations import Violation
 from tests.sim.test_transactions import formed_cluster
-from zkv.checkers.serializability import OK
-from zkv.checkers.violations import Violation
+from tests.simulator.transactions.collection_actions import Name
+from tests.simulator.transactions.derived_state import check_derived_state
+from tests.simulator.transactions.functions import GaveUp
+from tests.simulator.transactions.history import SeenScan
+from tests.simulator.transactions.model import NO_RESULT, RANGE, VALUE, ModelCall
+from tests.simulator.transactions.pipelines import run_atomic_pipeline, run_plain_pipeline
+from tests.simulator.transactions.random_calls import DEQUE, HASH, QUEUE, SET, SORTED_SET
+from tests.simulator.transactions.stopped_jobs import stop_every_worker
+from tests.simulator.transactions.workload import TransactionWorkload
 from zkv.client.plans import One, Pause
 from zkv.core import operations
 from zkv.core.node.execution import collection_executor
 from zkv.core.node.serving.handlers import ranges
 from zkv.errors import ConditionFailed, WrongType
-from zkv.sim.transactions.collection_actions import Name
-from zkv.sim.transactions.derived_state import check_derived_state
-from zkv.sim.transactions.functions import GaveUp
-from zkv.sim.transactions.history import SeenScan
-from zkv.sim.transactions.model import NO_RESULT, RANGE, VALUE, ModelCall
-from zkv.sim.transactions.pipelines import run_atomic_pipeline, run_plain_pipeline
-from zkv.sim.transactions.random_calls import DEQUE, HASH, QUEUE, SET, SORTED_SET
-from zkv.sim.transactions.stopped_jobs import stop_every_worker
-from zkv.sim.transactions.workload import TransactionWorkload
 
 KEY, OTHER = ("east", 0), ("east", 1)
 HOUR_MS = 3_600_000

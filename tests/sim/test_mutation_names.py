@@ -5,10 +5,10 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from zkv.sim import __main__ as command
-from zkv.sim.mutations.blind_catalog import MUTATIONS
-from zkv.sim.mutations.catalog import REQUIRED_VARIANT
-from zkv.sim.mutations.old_names import OLD_NAMES
+from tests.simulator import __main__ as command
+from tests.simulator.mutations.blind_catalog import MUTATIONS
+from tests.simulator.mutations.catalog import REQUIRED_VARIANT
+from tests.simulator.mutations.old_names import OLD_NAMES
 
 OLD, NEW = "dumps-of-walks-that-thaw", "frozen-scan-returns-current-values"
 
@@ -27,7 +27,7 @@ def calls(monkeypatch):
         raise AssertionError("detected")
 
     monkeypatch.setitem(MUTATIONS, NEW, lambda patch: made.append("mutation"))
-    monkeypatch.setattr("zkv.sim.seeds.compose", failing_run)
+    monkeypatch.setattr("tests.simulator.seeds.compose", failing_run)
     return made
 
 

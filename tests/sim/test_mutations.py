@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.checkers.violations import KINDS
+from tests.simulator.mutations.blind_catalog import MUTATIONS
+from tests.simulator.mutations.catalog import Patch
+from tests.simulator.seeds import run_seed
 from tests.support.mutations import detections
-from zkv.checkers.violations import KINDS
-from zkv.sim.mutations.blind_catalog import MUTATIONS
-from zkv.sim.mutations.catalog import Patch
-from zkv.sim.seeds import run_seed
 
 ROOT = Path(__file__).parents[2]
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from zkv.sim.composition import BULK, PARTS
-from zkv.sim.seeds import run_seed
+from tests.simulator.composition import BULK, PARTS
+from tests.simulator.seeds import run_seed
 
 SEEDS = {"standbys": 8, "disks": 9, "recipes": 9, "dumps": 9, "cached": 9}
 """The seeds that cover much more of their parts than seed 1 does. Seed 9 has correct clocks, and 1 has not."""
@@ -15,4 +15,4 @@ SEEDS = {"standbys": 8, "disks": 9, "recipes": 9, "dumps": 9, "cached": 9}
 )
 def test_seed_passes(parts):
     outcome = run_seed(SEEDS.get("".join(parts), 1), parts=parts)
-    assert not outcome.failure, f"replay: python -m zkv.sim{outcome.options} --seed {outcome.seed}"
+    assert not outcome.failure, f"replay: python -m tests.simulator{outcome.options} --seed {outcome.seed}"

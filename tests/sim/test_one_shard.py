@@ -3,13 +3,13 @@
 import pytest
 
 from tests.sim.test_transactions import formed_cluster, put_all, some_keys
+from tests.simulator.checks.one_shard import ShardChecker
+from tests.simulator.processes import ClientProcess, op_counter
+from tests.simulator.transactions.namespace import clients_in
 from zkv.client.namespaces import stored_key
 from zkv.core import operations
 from zkv.core.keys import pack_tuple
 from zkv.core.shardmap import hashes_modulo
-from zkv.sim.checks.one_shard import ShardChecker
-from zkv.sim.processes import ClientProcess, op_counter
-from zkv.sim.transactions.namespace import clients_in
 
 TUPLES = [pack_tuple((partition, 1)) for partition in "abcdef"]
 

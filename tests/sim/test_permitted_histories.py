@@ -6,8 +6,19 @@ from functools import partial
 
 import pytest
 
+from tests.checkers.violations import Violation
+from tests.simulator.checks import liveness
+from tests.simulator.checks.lease_safety import LeaseChecker
+from tests.simulator.checks.map_changes import LossForgotten
+from tests.simulator.cluster import SimCluster
+from tests.simulator.composition import compose
+from tests.simulator.disk import SimDisk
+from tests.simulator.processes import MANAGER_PID, ClientProcess
+from tests.simulator.recipes.part import RecipePart
+from tests.simulator.run import SimRun
+from tests.simulator.variants.disk_run import DiskCluster
+from tests.simulator.variants.standby_run import StandbyCluster
 from tests.support.hosts import on_host
-from zkv.checkers.violations import Violation
 from zkv.core import operations
 from zkv.core.manager.membership import roster
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
@@ -15,17 +26,6 @@ from zkv.core.node.replication.backfill import Backfills
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DOWN, Shard, shard_of
 from zkv.errors import TimedOut
-from zkv.sim.checks import liveness
-from zkv.sim.checks.lease_safety import LeaseChecker
-from zkv.sim.checks.map_changes import LossForgotten
-from zkv.sim.cluster import SimCluster
-from zkv.sim.composition import compose
-from zkv.sim.disk import SimDisk
-from zkv.sim.processes import MANAGER_PID, ClientProcess
-from zkv.sim.recipes.part import RecipePart
-from zkv.sim.run import SimRun
-from zkv.sim.variants.disk_run import DiskCluster
-from zkv.sim.variants.standby_run import StandbyCluster
 
 
 def until(sim, condition):

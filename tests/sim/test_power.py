@@ -13,9 +13,9 @@ from itertools import pairwise
 import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
+from tests.simulator.disk import SimDisk
 from zkv.core import operations
 from zkv.runtime.wal.writer import SYNC_S
-from zkv.sim.disk import SimDisk
 
 KEYS = [f"key{number}" for number in range(12)]
 UNSYNCED_MS = {"process": 1000 * SYNC_S, "disk": 0.0}

@@ -4,8 +4,17 @@ from itertools import count, islice
 
 import pytest
 
+from tests.checkers.violations import Violation
 from tests.sim.test_transactions import put_all
-from zkv.checkers.violations import Violation
+from tests.simulator.checks.namespace_counts import check_namespace_counts
+from tests.simulator.processes import MANAGER_PID, ClientProcess
+from tests.simulator.quotas.cluster import REFUSED, QuotaCluster
+from tests.simulator.quotas.excess_trial import MOVES, ExcessTrial
+from tests.simulator.quotas.keeping_trial import KeepingTrial
+from tests.simulator.quotas.step_checks import EVICTED, INTEGER_SPARE_BYTES
+from tests.simulator.quotas.trial import QuotaTrial
+from tests.simulator.transactions.namespace import clients_in
+from tests.simulator.variants.disk_run import DiskCluster
 from zkv.core import features, operations
 from zkv.core.keys import internal_key
 from zkv.core.namespaces import prefix_of
@@ -16,15 +25,6 @@ from zkv.core.protocol.steps import Op, TransactionStep
 from zkv.core.quotas import NO_POLICY, Policy
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
-from zkv.sim.checks.namespace_counts import check_namespace_counts
-from zkv.sim.processes import MANAGER_PID, ClientProcess
-from zkv.sim.quotas.cluster import REFUSED, QuotaCluster
-from zkv.sim.quotas.excess_trial import MOVES, ExcessTrial
-from zkv.sim.quotas.keeping_trial import KeepingTrial
-from zkv.sim.quotas.step_checks import EVICTED, INTEGER_SPARE_BYTES
-from zkv.sim.quotas.trial import QuotaTrial
-from zkv.sim.transactions.namespace import clients_in
-from zkv.sim.variants.disk_run import DiskCluster
 
 QUOTA = 6000
 

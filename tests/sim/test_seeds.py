@@ -16,15 +16,15 @@ from itertools import chain, count
 import pytest
 
 from tests.process.support import eventually
-from zkv.sim.checks.rule_coverage import RULE_COUNTERS, exercised_rules
-from zkv.sim.composition import PARTS
-from zkv.sim.required_counters import REQUIRED_COUNTERS, missing_counters
-from zkv.sim.seeds import run_seed, run_seeds
-from zkv.sim.variants.pause_run import PAUSE_COUNTERS
+from tests.simulator.checks.rule_coverage import RULE_COUNTERS, exercised_rules
+from tests.simulator.composition import PARTS
+from tests.simulator.required_counters import REQUIRED_COUNTERS, missing_counters
+from tests.simulator.seeds import run_seed, run_seeds
+from tests.simulator.variants.pause_run import PAUSE_COUNTERS
 
 SEEDS = (*range(1, 18), 19, 21, 46, 47, 91, 98, 110, 1004, 1007, 1012, 1013)
 """Seeds that together cover `REQUIRED_COUNTERS`. If they no longer do, the test is slower because it runs extra seeds.
-`python -m zkv.sim --seeds 110 --cover 22 --jobs 2` finds a new set."""
+`python -m tests.simulator --seeds 110 --cover 22 --jobs 2` finds a new set."""
 PART_SEEDS = {
     "dumps": (1, 4, 9, 11, 15, 16, 19, 24, 1002, 1003),
     "disks": (1, 2, 4, 31, 38, 48, 1002, 270102265),
@@ -65,7 +65,8 @@ def run_until_covered(seeds: Sequence[int], required: Sequence[str], **variant: 
     jobs = os.cpu_count() or 1
     for outcome in chain(run_seeds(seeds, jobs, **variant), run_seeds(EXTRA_SEEDS, jobs, None, is_covered, **variant)):
         assert outcome.failure is None, (
-            f"seed {outcome.seed}: {outcome.failure}\nreplay: python -m zkv.sim{outcome.options} --seed {outcome.seed}"
+            f"seed {outcome.seed}: {outcome.failure}\n"
+            f"replay: python -m tests.simulator{outcome.options} --seed {outcome.seed}"
         )
         counters.update(outcome.counters)
     assert is_covered(), f"{missing_counters(counters, required)} never occurred: {counters}"

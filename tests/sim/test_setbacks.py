@@ -1,11 +1,11 @@
 """The checks follow a node that sets its cluster time back, because its clock has run ahead (SAFETY 28)."""
 
 from tests.sim.test_model import Script
+from tests.simulator.checks.replies import Arrival
+from tests.simulator.transactions.derived_state import _latest_retry_ms
+from tests.simulator.transactions.model import VALUE
 from zkv.core import clock_accuracy
 from zkv.core.node.execution.trimmer import RETRY_MS
-from zkv.sim.checks.replies import Arrival
-from zkv.sim.transactions.derived_state import _latest_retry_ms
-from zkv.sim.transactions.model import VALUE
 
 
 def test_setback_excuses_only_what_began_before_it(monkeypatch):

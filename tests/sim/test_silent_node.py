@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
+from tests.simulator.gateway.part import GatewayPart
+from tests.simulator.gateway.redis import Redis
+from tests.simulator.recipes.part import RecipePart
 from tests.support.hosts import on_host, outage
 from zkv import TimedOut
 from zkv.gateway import limits
 from zkv.gateway.execution.database import Database
-from zkv.sim.gateway.part import GatewayPart
-from zkv.sim.gateway.redis import Redis
-from zkv.sim.recipes.part import RecipePart
 
 holding_nothing = on_host(GatewayPart, hold="never", orders_by_key=False, held_call_s=limits.HELD_CALL_S)
 

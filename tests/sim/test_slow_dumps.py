@@ -2,12 +2,12 @@
 
 import pytest
 
+from tests.simulator.checks.write_ledger import WriteLedger
+from tests.simulator.cluster import SimCluster
+from tests.simulator.processes import ClientProcess
+from tests.simulator.variants.dump_clients import SimulatedDump, SimulatedLoad, entries_of, with_key_prefix
 from zkv.core import operations
 from zkv.core.settings import ClusterSettings
-from zkv.sim.checks.write_ledger import WriteLedger
-from zkv.sim.cluster import SimCluster
-from zkv.sim.processes import ClientProcess
-from zkv.sim.variants.dump_clients import SimulatedDump, SimulatedLoad, entries_of, with_key_prefix
 
 
 @pytest.mark.parametrize("latency_ms", [(20.0, 35.0), (175.0, 190.0)])

@@ -2,11 +2,11 @@
 
 import pytest
 
-from zkv.checkers.violations import Violation
+from tests.checkers.violations import Violation
+from tests.simulator.checks import step_work
+from tests.simulator.checks.step_work import METER, MeteredTable
+from tests.simulator.variants.bulk_run import WORKLOADS, BulkRun
 from zkv.core import operations
-from zkv.sim.checks import step_work
-from zkv.sim.checks.step_work import METER, MeteredTable
-from zkv.sim.variants.bulk_run import WORKLOADS, BulkRun
 
 
 @pytest.mark.parametrize("workload", WORKLOADS)

@@ -5,6 +5,11 @@ from itertools import count
 
 import pytest
 
+from tests.simulator.cluster import SimCluster
+from tests.simulator.processes import ClientProcess
+from tests.simulator.transactions.functions import Actions
+from tests.simulator.transactions.interpreter import Interpreter
+from tests.simulator.transactions.timeline import Timeline
 from zkv.client.transactions import commit, portions
 from zkv.core import features
 from zkv.core.manager import idle_mode
@@ -12,11 +17,6 @@ from zkv.core.node import manager_link
 from zkv.core.node.execution import resolver
 from zkv.core.node.replication.primary import Primary
 from zkv.core.settings import ClusterSettings
-from zkv.sim.cluster import SimCluster
-from zkv.sim.processes import ClientProcess
-from zkv.sim.transactions.functions import Actions
-from zkv.sim.transactions.interpreter import Interpreter
-from zkv.sim.transactions.timeline import Timeline
 
 
 def formed_cluster(**settings):

@@ -3,8 +3,8 @@
 import pytest
 
 from tests.sim.test_model import Script
+from tests.simulator.transactions.watched_reads import WatchedReads
 from zkv.client.transactions.watched_keys import WatchedKeyChanged, observe
-from zkv.sim.transactions.watched_reads import WatchedReads
 
 
 @pytest.mark.parametrize("has_old_nodes", [False, True], ids=["0.4", "0.3"])

@@ -1,4 +1,4 @@
-"""Random operations on collections, for a comparison with the models of `zkv.sim.transactions.model_collections`."""
+"""Random operations on collections, for a comparison with the models of the simulator."""
 
 import math
 import operator
@@ -7,9 +7,16 @@ from functools import partial
 from operator import methodcaller
 from typing import NamedTuple
 
+from tests.simulator.transactions.model import LACKING
+from tests.simulator.transactions.model_collections import (
+    CallContext,
+    ModelDeque,
+    ModelHash,
+    ModelSet,
+    ModelSortedSet,
+    order,
+)
 from zkv import TooLarge
-from zkv.sim.transactions.model import LACKING
-from zkv.sim.transactions.model_collections import CallContext, ModelDeque, ModelHash, ModelSet, ModelSortedSet, order
 
 NAMES = ["a", "b", "", "é\0", "é", b"a", 1, 2.5, -7]
 VALUES = [0, 0.0, 1.5, None, "text", b"", [1, 2], "x" * 300]

@@ -5,9 +5,9 @@ from contextlib import asynccontextmanager
 from functools import wraps
 from inspect import signature
 
+from tests.simulator.cluster import SimCluster
+from tests.simulator.run import SimRun
 from zkv.core.settings import ClusterSettings
-from zkv.sim.cluster import SimCluster
-from zkv.sim.run import SimRun
 
 ONE_NODE = ClusterSettings(nodes=1, replicas=1, shards=2)
 

@@ -1,9 +1,9 @@
 """A pytest plugin that runs directed scenarios again with a mutation, and requires them to fail in a named way.
 
-The tables are in tests/mutations/*.toml. An entry names a mutation of `zkv.sim.mutations` and has these keys:
+The tables are in tests/mutations/*.toml. An entry names a mutation of `tests.simulator.mutations` and has these keys:
 
 - `test`: the id of a scenario that passes on the real code.
-- `violation`: the kind of violation (`zkv.checkers.violations.KINDS`) that the mutation must cause there.
+- `violation`: the kind of violation (`tests.checkers.violations.KINDS`) that the mutation must cause there.
 - `assertion`: only if the scenario's own assertion detects the violation, and not a check of the simulator. It is a
   part of that statement's source.
 
@@ -18,6 +18,8 @@ from typing import NamedTuple
 import pytest
 
 TABLES = Path(__file__).parents[1] / "mutations"
+_CHECKS = ("tests.simulator.", "tests.checkers.", "tests.chaos.")
+"""The packages whose assertions are not those of a scenario."""
 
 
 class Detection(NamedTuple):
@@ -69,8 +71,8 @@ def _mutation(request):
     if (detection := request.node.stash.get(DETECTION, None)) is None:
         yield
         return
-    import zkv.sim.__main__  # noqa: F401  # registers all mutations
-    from zkv.sim.mutations.catalog import mutated
+    import tests.simulator.__main__  # noqa: F401  # registers all mutations
+    from tests.simulator.mutations.catalog import mutated
 
     with mutated(detection.mutation):
         yield
@@ -90,14 +92,19 @@ def pytest_pyfunc_call(pyfuncitem):
     pytest.fail(f"the scenario did not detect the mutation {detection.mutation}")
 
 
+def _module_of(frame):
+    return frame.frame.f_globals["__name__"]
+
+
 def _is_expected(error, detection):
-    from zkv.checkers.violations import Violation, kind_of
+    from tests.checkers.violations import Violation, kind_of
 
     frames = pytest.ExceptionInfo.from_exception(error).traceback
     if detection.assertion is None:
-        is_from_zkv = isinstance(error, Violation) or frames[-1].frame.f_globals["__name__"].startswith("zkv.")
-        return is_from_zkv and kind_of(error) == detection.violation
-    last_in_test = [frame for frame in frames if frame.frame.f_globals["__name__"].startswith("tests.")][-1]
+        is_from_check = isinstance(error, Violation) or _module_of(frames[-1]).startswith(("zkv.", *_CHECKS))
+        return is_from_check and kind_of(error) == detection.violation
+    in_tests = [frame for frame in frames if _module_of(frame).startswith("tests.")]
+    last_in_test = [frame for frame in in_tests if not _module_of(frame).startswith(_CHECKS)][-1]
     return not isinstance(error, Violation) and detection.assertion in str(last_in_test.statement)
 
 

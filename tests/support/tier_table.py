@@ -12,6 +12,7 @@ from tests.support.costs import file_of, function_of
 from tests.support.mutations import detections
 
 TABLE = "tests/tiers.toml"
+_PACKAGE_PARENT = re.compile(r"^zkv/|^tests/(?=(simulator|checkers|chaos)/)")
 
 
 class Patterns:
@@ -80,7 +81,7 @@ class TierTable:
             return self.tests_of(self.packages)
         patterns = []
         for path in diff.stdout.splitlines():
-            folder = PurePosixPath(path.removeprefix("zkv/")).parts[0].removesuffix(".py")
+            folder = PurePosixPath(_PACKAGE_PARENT.sub("", path)).parts[0].removesuffix(".py")
             patterns += self.packages.get(folder, ())
             if folder == "tests":
                 patterns.append(re.sub(r"^tests/|/(conftest|support)\.py$", "", path))

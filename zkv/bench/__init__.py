@@ -5,5 +5,4 @@
 - `pacing`: when calls are due, in a closed or an open loop.
 - `tally`: latencies and errors by kind of operation.
 - `histogram`: mergeable latency histograms.
-- `chaos`: the chaos test, which injects faults into real clusters and checks the clients' history.
 """

@@ -2,7 +2,7 @@
 
     main        zkv: leads to all the others
     admin       zkv-admin: inspect and administer a cluster
-    bench       zkv-bench: measure throughput and latency, and run chaos tests
+    bench       zkv-bench: measure throughput and latency
     client      zkv-client: read and write keys from a shell
     gateway     zkv-gateway: serve Redis clients
     launch      zkv-launch: start, control and stop the processes of a cluster

@@ -1,7 +1,6 @@
 """`zkv-bench`: measure the throughput and latency of a running cluster.
 
-This module has the options, the progress display and the result table. The load generator is in `zkv.bench`, and the
-subcommand `zkv-bench campaign` is in `zkv.cli.commands.chaos`.
+This module has the options, the progress display and the result table. The load generator is in `zkv.bench`.
 """
 
 from __future__ import annotations
@@ -16,9 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from zkv import __version__
-from zkv.cli.commands.chaos import campaign
 from zkv.cli.common.client_context import ClientContext, common_options, repeated_read_option
-from zkv.cli.common.options import CONTEXT, EXIT_TIMED_OUT, EXIT_UNAVAILABLE, CommandFailure, CommandGroup, to_failure
+from zkv.cli.common.options import CONTEXT, EXIT_TIMED_OUT, EXIT_UNAVAILABLE, Command, CommandFailure, to_failure
 from zkv.cli.common.output import echo
 from zkv.cli.common.signals import exit_on_signal
 from zkv.cli.common.times import Time
@@ -41,7 +39,6 @@ Measure the throughput and latency of a running cluster.
 
   zkv-bench --mode batch --clients 2    measure throughput
   zkv-bench --rate 2000 --clients 4     measure latency at a fixed rate
-  zkv-bench campaign                    run a chaos test instead
 
 Common options:
   --clients N          Number of client processes.  [default: 1]
@@ -67,7 +64,6 @@ Examples:
   zkv-bench --operations 200000 --mode pipeline --value-bytes 1000
   zkv-bench --json | jq '.kinds.get.p99_ms'
   ZKV_MANAGER=tcp://10.0.0.1:5550 zkv-bench
-  zkv-bench campaign --minutes 10                run a chaos test on temporary clusters
 
 The keys are written before the measurement and deleted afterwards, unless --keep is given. They all start with
 --prefix; other keys in the cluster are not touched.
@@ -85,7 +81,7 @@ operation succeeded; 4 all operations timed out; 130 interrupted, 143 SIGTERM (t
 """
 
 
-@click.group(cls=CommandGroup, invoke_without_command=True, brief=BRIEF, epilog=EPILOG, context_settings=CONTEXT)
+@click.command(cls=Command, brief=BRIEF, epilog=EPILOG, context_settings=CONTEXT)
 @click.option("--clients", type=click.IntRange(1, 8), default=1, show_default=True, help="Number of client processes.")
 @click.option("--seconds", type=Time(0.1, 86400), help=f"Duration of the measurement.  [default: {DEFAULT_SECONDS:g}]")
 @click.option(
@@ -169,15 +165,6 @@ def main(
     **options: Any,
 ) -> None:
     """Measure the throughput and latency of a running cluster."""
-    if ctx.invoked_subcommand is not None:
-        given = [
-            parameter
-            for parameter in ctx.params
-            if ctx.get_parameter_source(parameter) is click.core.ParameterSource.COMMANDLINE
-        ]
-        if given:
-            raise click.UsageError(f"options must follow the name of the subcommand `{ctx.invoked_subcommand}`")
-        return
     if seconds is not None and operations is not None:
         raise click.UsageError("--seconds and --operations cannot be used together")
     if mode == "one" and batch not in (None, 1):
@@ -229,7 +216,6 @@ def main(
 
 
 main.params += common_options()
-main.add_command(campaign)
 
 
 # --- progress and cleanup ---------------------------------------------------------------------------------------------

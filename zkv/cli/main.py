@@ -40,7 +40,7 @@ _PROGRAMS: Final = {
     "admin": "Administer the cluster: dump, load, drain, events, user, ...",
     "client": "The commands for keys, with more examples.",
     "worker": "Call a function with each job of a queue.",
-    "bench": "Measure throughput and latency, or run a chaos test.",
+    "bench": "Measure throughput and latency.",
     "web": "Serve a live page of the cluster, and Prometheus metrics.",
     "gateway": "Serve Redis clients.",
     "node": "Run one storage node.",

@@ -1,7 +1,8 @@
 """The pure state machines ("cores") of zkv and the definitions that they share.
 
 Nothing here has a socket, a clock, a thread or its own source of randomness. A runtime passes frames and the time to a
-core's `step` and sends the frames that it returns: `zkv.runtime` does so on ZeroMQ, and `zkv.sim` in virtual time.
+core's `step` and sends the frames that it returns: `zkv.runtime` does so on ZeroMQ, and `tests.simulator` in virtual
+time.
 
     node/        the storage node
     manager/     the manager, which owns membership and the shard map

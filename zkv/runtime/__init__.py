@@ -1,6 +1,7 @@
 """The production runtime: it runs the state machines of `zkv.core` with ZeroMQ sockets, a real clock and files.
 
-The cores make all protocol decisions, and this package does their I/O. `zkv.sim` is its counterpart in virtual time.
+The cores make all protocol decisions, and this package does their I/O. `tests.simulator` is its counterpart in virtual
+time.
 
     node/           the storage node process: its event loop and its memory management
     wal/            the node's write-ahead log; `wal.writer` appends to it and syncs it

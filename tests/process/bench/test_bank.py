@@ -4,16 +4,16 @@ import time
 
 import pytest
 
+from tests.chaos.bank import Bank
+from tests.chaos.bank_check import check_bank
+from tests.chaos.check import ClusterRecords
+from tests.chaos.crews import crew
+from tests.chaos.crews.member import MemberJob
+from tests.chaos.processes import WorkerPool
+from tests.chaos.recorder import Recorder
+from tests.chaos.teller import ACCOUNTS, LIST, TOTAL, Ended, Started, describe_wrong_balances
+from tests.checkers.serializability import NOT_DONE, OK
 from tests.process.support import eventually
-from zkv.bench.chaos.bank import Bank
-from zkv.bench.chaos.bank_check import check_bank
-from zkv.bench.chaos.check import ClusterRecords
-from zkv.bench.chaos.crews import crew
-from zkv.bench.chaos.crews.member import MemberJob
-from zkv.bench.chaos.processes import WorkerPool
-from zkv.bench.chaos.recorder import Recorder
-from zkv.bench.chaos.teller import ACCOUNTS, LIST, TOTAL, Ended, Started, describe_wrong_balances
-from zkv.checkers.serializability import NOT_DONE, OK
 from zkv.runtime.client.admin_link import AdminLink
 
 pytestmark = pytest.mark.process

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
+from tests.chaos import cached_reads, check
+from tests.chaos.processes import WorkerJob, WorkerPool
+from tests.chaos.recorder import HITS, Recorder, RecordingClient, value_of
 from tests.process.support import eventually
-from zkv.bench.chaos import cached_reads, check
-from zkv.bench.chaos.processes import WorkerJob, WorkerPool
-from zkv.bench.chaos.recorder import HITS, Recorder, RecordingClient, value_of
 from zkv.client.transactions.commit import TransactionAttempt
 
 pytestmark = pytest.mark.process

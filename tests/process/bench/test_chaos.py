@@ -1,4 +1,4 @@
-"""The chaos test (`zkv-bench campaign`): short real runs, outage statistics, and the checks of its records."""
+"""The chaos test (`python -m tests.chaos`): short real runs, outage statistics, and the checks of its records."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from typing import Any
 
 import pytest
 
-from tests.process.support import WAIT_S, command, environment, eventually
+from tests.chaos import check, history_export
+from tests.chaos import recorder as records
+from tests.chaos.bulk import BulkLoader
+from tests.chaos.outages import ALL, BASELINE, Fault, outages
+from tests.chaos.processes import WorkerJob, WorkerPool
+from tests.checkers.violations import Violation
+from tests.process.support import WAIT_S, environment, eventually
 from tests.support.wording import check_wording
-from zkv.bench.chaos import check, history_export
-from zkv.bench.chaos import recorder as records
-from zkv.bench.chaos.bulk import BulkLoader
-from zkv.bench.chaos.outages import ALL, BASELINE, Fault, outages
-from zkv.bench.chaos.processes import WorkerJob, WorkerPool
-from zkv.checkers.violations import Violation
 from zkv.core.shardmap import shard_of
 
 pytestmark = [
@@ -35,11 +35,15 @@ SHARDS = 4
 PLAIN, TTL, COUNT = "plain-0001-7", "ttl-0001-7", "count-0001-7"
 
 
+def chaos_command(*arguments):
+    return [sys.executable, "-m", "tests.chaos", *arguments]
+
+
 @pytest.mark.slow
 def test_ctrl_c_stops_chaos_test_and_writes_report_and_history(tmp_path: Path) -> None:
     file = tmp_path / "history.jsonl"
     process = subprocess.Popen(
-        command("bench", "campaign", "--minutes", "5", "--per-s", "200", "--seed", "5", "--history", str(file)),
+        chaos_command("--minutes", "5", "--per-s", "200", "--seed", "5", "--history", str(file)),
         env=environment(),
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -67,7 +71,7 @@ def test_ctrl_c_stops_chaos_test_and_writes_report_and_history(tmp_path: Path) -
 def test_unwritable_history_keeps_report_and_records(tmp_path: Path) -> None:
     (tmp_path / "there").mkdir()
     process = subprocess.Popen(
-        command("bench", "campaign", "--minutes", "0.1", "--json", "--history", str(tmp_path / "there" / "history")),
+        chaos_command("--minutes", "0.1", "--json", "--history", str(tmp_path / "there" / "history")),
         env=environment(TMPDIR=str(tmp_path)),
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,

@@ -4,9 +4,9 @@ import time
 
 import pytest
 
-from zkv.bench.chaos.check import ClusterRecords, check_locks, read_global_records
-from zkv.bench.chaos.crowd.worker import CALLERS, FAILED, NAMESPACE, SUCCEEDED, CrowdWorker
-from zkv.bench.chaos.processes import WorkerJob
+from tests.chaos.check import ClusterRecords, check_locks, read_global_records
+from tests.chaos.crowd.worker import CALLERS, FAILED, NAMESPACE, SUCCEEDED, CrowdWorker
+from tests.chaos.processes import WorkerJob
 from zkv.core.client.sending import WINDOW
 
 pytestmark = pytest.mark.process

@@ -7,20 +7,20 @@ from functools import partial
 
 import pytest
 
+from tests.chaos.check import ClusterRecords
+from tests.chaos.crews import crew as crews
+from tests.chaos.crews.member import MemberJob
+from tests.chaos.gateways import crew as gateway_crew
+from tests.chaos.gateways.access import secure_access
+from tests.chaos.gateways.caller import OTHER_CLUSTER, RedisJob
+from tests.chaos.gateways.check import check_gateways
+from tests.chaos.gateways.connection import RedisConnection
+from tests.chaos.gateways.consumer import TARGETS, RedisConsumer
+from tests.chaos.gateways.crew import GatewayCrew
+from tests.chaos.gateways.teller import SINGLE_KINDS, RedisTeller
+from tests.chaos.processes import WorkerPool
+from tests.chaos.run import cluster_id
 from tests.process.support import WAIT_S, cluster_of_module, eventually
-from zkv.bench.chaos.check import ClusterRecords
-from zkv.bench.chaos.crews import crew as crews
-from zkv.bench.chaos.crews.member import MemberJob
-from zkv.bench.chaos.gateways import crew as gateway_crew
-from zkv.bench.chaos.gateways.access import secure_access
-from zkv.bench.chaos.gateways.caller import OTHER_CLUSTER, RedisJob
-from zkv.bench.chaos.gateways.check import check_gateways
-from zkv.bench.chaos.gateways.connection import RedisConnection
-from zkv.bench.chaos.gateways.consumer import TARGETS, RedisConsumer
-from zkv.bench.chaos.gateways.crew import GatewayCrew
-from zkv.bench.chaos.gateways.teller import SINGLE_KINDS, RedisTeller
-from zkv.bench.chaos.processes import WorkerPool
-from zkv.bench.chaos.run import cluster_id
 from zkv.core.settings import SECRET_ENV
 from zkv.launcher.processes import python_command
 from zkv.runtime.transport.secret import Secret, write_secrets

@@ -4,14 +4,14 @@ import time
 
 import pytest
 
+from tests.chaos.check import ClusterRecords
+from tests.chaos.crews import crew
+from tests.chaos.crews.member import MemberJob
+from tests.chaos.datatypes.summary import check_warehouse
+from tests.chaos.datatypes.warehouse import Warehouse
+from tests.chaos.processes import WorkerPool
+from tests.chaos.recorder import value_of
 from tests.process.support import eventually
-from zkv.bench.chaos.check import ClusterRecords
-from zkv.bench.chaos.crews import crew
-from zkv.bench.chaos.crews.member import MemberJob
-from zkv.bench.chaos.datatypes.summary import check_warehouse
-from zkv.bench.chaos.datatypes.warehouse import Warehouse
-from zkv.bench.chaos.processes import WorkerPool
-from zkv.bench.chaos.recorder import value_of
 from zkv.runtime.client.admin_link import AdminLink
 
 pytestmark = pytest.mark.process

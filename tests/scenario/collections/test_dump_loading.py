@@ -10,6 +10,7 @@ from tests.scenario.collection_calls import C, call, fill
 from tests.scenario.harness import T2, S, T
 from tests.scenario.recovery.test_dumping import Dumper
 from tests.scenario.transaction_calls import cluster, values
+from tests.simulator.variants.load_run import copy_of
 from zkv.client.plans import Many, One
 from zkv.client.streams.copies import pages_of, read_stream
 from zkv.core.node.storage.wal_buffer import DiskStatus
@@ -20,7 +21,6 @@ from zkv.dump import dumped_streams, loading, rebuilding, replacing
 from zkv.dump.load_batches import LoadBatch
 from zkv.dump.tally import WriteTally
 from zkv.errors import OutOfMemory, TimedOut, Unavailable
-from zkv.sim.variants.load_run import copy_of
 
 HOUR_MS = 3_600_000
 TIMEOUT_S = 0.3

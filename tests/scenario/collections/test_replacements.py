@@ -7,6 +7,7 @@ import pytest
 from tests.scenario.collection_calls import C, all_members, call
 from tests.scenario.transaction_calls import Runner, cluster, primary
 from tests.scenario.transactions.test_transaction_drafts import take_over
+from tests.simulator.variants.load_run import copy_of
 from zkv.client.streams.copies import Bounds, GroupPart
 from zkv.core import operations
 from zkv.core.node.storage.wal_buffer import DiskStatus
@@ -19,7 +20,6 @@ from zkv.dump.replacing import Replacer
 from zkv.dump.sizes import least_size_of, most_size_of
 from zkv.dump.tally import WriteTally
 from zkv.errors import OutOfMemory, TimedOut, ZkvError
-from zkv.sim.variants.load_run import copy_of
 
 OLD, NEW = 2, 9
 """The lengths of the collection before and after the load."""

@@ -11,6 +11,7 @@ import xxhash
 from tests.scenario.collection_calls import C, all_members, call, members, op, results_of_series, send_series
 from tests.scenario.harness import T
 from tests.scenario.transaction_calls import Runner, Steps, cluster, live_nodes, put
+from tests.simulator.transactions.derived_state import check_derived_state, garbage_in
 from zkv import EntriesLost, OutOfMemory, Stream, UsageError
 from zkv.client.collections.calls import CollectionCalls
 from zkv.client.plans import Many, One
@@ -22,7 +23,6 @@ from zkv.core.node.collections import ended_streams, stream_ends
 from zkv.core.node.execution import trimmer
 from zkv.core.protocol.streams import pack_id
 from zkv.core.shardmap import shard_of
-from zkv.sim.transactions.derived_state import check_derived_state, garbage_in
 
 AGE_S = 0.1
 GONE_MS = 200

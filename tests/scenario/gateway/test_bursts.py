@@ -4,14 +4,14 @@ import asyncio
 
 import pytest
 
+from tests.simulator.gateway.part import GatewayPart
+from tests.simulator.gateway.redis import CLOSED, Redis
 from tests.support.hosts import ONE_NODE, on_host
 from zkv.core.settings import ClusterSettings
 from zkv.gateway import limits
 from zkv.gateway.execution import database
 from zkv.gateway.execution.admission import Admission, timeout_without_progress
 from zkv.runtime.clock import now_s
-from zkv.sim.gateway.part import GatewayPart
-from zkv.sim.gateway.redis import CLOSED, Redis
 
 RUN_S = 0.04
 """The processor time of a command in a transaction."""

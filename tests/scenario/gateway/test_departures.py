@@ -6,12 +6,12 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from tests.simulator.gateway.part import GatewayPart
+from tests.simulator.gateway.redis import CLOSED, Redis
 from tests.support.hosts import ONE_NODE, on_host
 from zkv.core.settings import ClusterSettings
 from zkv.gateway import limits
 from zkv.gateway.execution.database import Database
-from zkv.sim.gateway.part import GatewayPart
-from zkv.sim.gateway.redis import CLOSED, Redis
 
 TIMEOUT_S = 0.5
 WITH_BACKUP = ClusterSettings(nodes=2, replicas=2, shards=1)

@@ -7,13 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 from tests.sim.test_gateway_outages import connect, holding_all
+from tests.simulator.gateway.redis import CLOSED
+from tests.simulator.hosts.substitutes import MANAGER_ADDRESS
 from tests.support.hosts import outage
 from zkv import AsyncClient
 from zkv.client import for_gateway
 from zkv.core import features
 from zkv.gateway.execution import expiry
-from zkv.sim.gateway.redis import CLOSED
-from zkv.sim.hosts.substitutes import MANAGER_ADDRESS
 
 DATE_MS = 10**12
 """The gateway's date when the simulation begins, which is far from cluster time."""

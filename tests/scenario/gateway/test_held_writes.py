@@ -3,9 +3,9 @@
 import asyncio
 
 from tests.sim.test_gateway_outages import abandon, connect, holding_all, holding_queues
+from tests.simulator.gateway.redis import Redis
 from tests.support.hosts import outage
 from zkv.gateway import limits
-from zkv.sim.gateway.redis import Redis
 
 
 @holding_all

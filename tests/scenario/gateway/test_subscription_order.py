@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
+from tests.simulator.gateway.part import GatewayPart
+from tests.simulator.gateway.redis import CLOSED, Redis
 from tests.support.hosts import ONE_NODE, on_host
 from zkv.gateway import limits
 from zkv.gateway.pubsub.subscriptions import _Feed
-from zkv.sim.gateway.part import GatewayPart
-from zkv.sim.gateway.redis import CLOSED, Redis
 
 ARRIVAL_S = 0.1
 """Virtual time in which a request reaches the gateway."""

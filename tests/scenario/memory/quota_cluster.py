@@ -5,6 +5,7 @@ from itertools import count
 from tests.scenario.managed_cluster import ManagedCluster
 from tests.scenario.memory.every_write import plain
 from tests.scenario.memory.test_full_node import Writer
+from tests.simulator.processes import MANAGER_PID, NodeProcess
 from zkv.core import operations
 from zkv.core.manager.admin.commands import execute
 from zkv.core.namespaces import owner_of, prefix_of
@@ -12,7 +13,6 @@ from zkv.core.node.storage.overflow import SPILL_THRESHOLD
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Admin
 from zkv.core.shardmap import shard_of
-from zkv.sim.processes import MANAGER_PID, NodeProcess
 
 QUOTA = 100_000
 VALUE = b"v" * 1000

@@ -5,13 +5,13 @@ from itertools import count
 import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
+from tests.simulator.processes import MANAGER_PID
 from zkv.core import operations
 from zkv.core.keys import pack_tuple
 from zkv.core.manager.admin.commands import execute
 from zkv.core.node.memory.memory_limit import WRITE_THRESHOLD
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Admin
-from zkv.sim.processes import MANAGER_PID
 
 LIMIT = 100_000
 VALUE = b"v" * 1000

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.scenario.memory.quota_cluster import QuotaCluster
+from tests.simulator.processes import NodeProcess
 from zkv.core import operations
 from zkv.core.client.routing import BATCH_OPS
 from zkv.core.node.memory import evictor, quota
@@ -10,7 +11,6 @@ from zkv.core.node.memory.evictor import Evictor
 from zkv.core.node.memory.memory_limit import WRITE_THRESHOLD
 from zkv.core.node.serving import bulk_puts
 from zkv.core.protocol import wire
-from zkv.sim.processes import NodeProcess
 
 NAME, VALUE = "cache", b"v" * 16
 SLICE, ROWS, KEYS = 16, 64, 2000

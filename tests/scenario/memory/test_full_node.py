@@ -23,6 +23,7 @@ from tests.scenario.memory.every_write import (
 )
 from tests.scenario.parts import STATUS_NAMES
 from tests.scenario.transaction_calls import Runner
+from tests.simulator.processes import NodeProcess
 from zkv.client.collections.series import execute_series
 from zkv.client.plans import Many, One
 from zkv.client.transactions.commit import Conflict
@@ -37,7 +38,6 @@ from zkv.core.protocol.collections import READS, VERBS
 from zkv.core.shardmap import UP, shard_of
 from zkv.core.transport.retry_policy import BACKOFF_MAX_MS
 from zkv.errors import OutOfMemory, ZkvError
-from zkv.sim.processes import NodeProcess
 
 LIMIT_BYTES = 1_000_000
 """The keys of one write take at most 4 % of this, so deleting them does not bring a node below `LEAST_BYTES`."""

@@ -7,13 +7,13 @@ import pytest
 
 from tests.scenario.collection_calls import call
 from tests.scenario.transaction_calls import cluster, live_nodes
+from tests.simulator.transactions.derived_state import check_derived_state
 from zkv.core import gateway_keys
 from zkv.core.keys import pack_element, pack_tuple, with_partition_prefix
 from zkv.core.namespaces import prefix_of
 from zkv.core.node.collections import pubsub_room
 from zkv.core.protocol.streams import ZERO_ID, StreamPage
 from zkv.core.shardmap import shard_of
-from zkv.sim.transactions.derived_state import check_derived_state
 
 LIMIT_BYTES = 1_000_000
 MESSAGE = b"m" * 10_000

@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from tests.sim.test_call_costs import QuietPrograms
+from tests.simulator.hosts.host import current_host
 from tests.support.hosts import ONE_NODE, on_host
 from zkv import TimedOut
 from zkv.runtime.clock import now_s
-from zkv.sim.hosts.host import current_host
 
 MARGIN = 0.24
 with_margin = on_host(QuietPrograms, replace(ONE_NODE, drift_margin=MARGIN), _namespace="recipes", timeout_s=3.0)

@@ -4,8 +4,8 @@ import pytest
 
 from tests.scenario.recovery.test_paused_machines import HOUR_MS, offset_ms
 from tests.scenario.recovery.test_restores import Durable
-from zkv.sim.processes import MANAGER_PID
-from zkv.sim.variants.pause_run import time_at
+from tests.simulator.processes import MANAGER_PID
+from tests.simulator.variants.pause_run import time_at
 
 
 def test_node_that_joined_a_restored_manager_does_not_spread_its_wrong_date():

@@ -4,13 +4,13 @@ import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
 from tests.scenario.recovery.test_restores import Durable
+from tests.simulator.processes import MANAGER_PID
 from zkv.core.clock_accuracy import FAST_MS, PATIENCE_MS
 from zkv.core.manager import cluster_clock
 from zkv.core.node.announcer import Announcer
 from zkv.core.node.outbox import Outbox
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Announcement, Join, Welcome, read
-from zkv.sim.processes import MANAGER_PID
 
 
 def formed(**settings):

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
+from tests.simulator.disk import Volume
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
 from zkv.core.protocol.waits import PREFIX, Poll
 from zkv.core.shardmap import shard_of
-from zkv.sim.disk import Volume
 
 KEYS = [f"key{number}" for number in range(12)]
 OLD, NEW = dict.fromkeys(KEYS, "old"), dict.fromkeys(KEYS, "new")

@@ -6,14 +6,14 @@ from collections import Counter
 import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
+from tests.simulator.variants.disk_run import DiskCluster
+from tests.simulator.variants.standby_run import StandbyCluster
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.namespaces import prefix_of
 from zkv.core.protocol import wire
 from zkv.core.quotas import MAX_POLICIES, Allowance, Policy
 from zkv.core.shardmap import shard_of
-from zkv.sim.variants.disk_run import DiskCluster
-from zkv.sim.variants.standby_run import StandbyCluster
 
 QUOTA = 200_000
 NODES = ("server1", "server2", "server3")

@@ -6,14 +6,14 @@ from functools import partial
 import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
+from tests.simulator.variants.standby_run import StandbyCluster
+from tests.simulator.variants.user_cluster import UserCluster
 from zkv.core import operations
 from zkv.core.client.calls import DENIED
 from zkv.core.namespaces import prefix_of
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import ClientRoute, UserRoute
 from zkv.core.protocol.messages import encode
-from zkv.sim.variants.standby_run import StandbyCluster
-from zkv.sim.variants.user_cluster import UserCluster
 
 SHOP, BLOG, NEW_SHOP = ({"name": name, "id": salt} for name, salt in (("shop", 10), ("blog", 11), ("shop", 12)))
 KEYS = [f"{prefix_of('app')}key{number}" for number in range(12)]

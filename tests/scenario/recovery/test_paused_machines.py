@@ -3,13 +3,13 @@
 import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
+from tests.simulator.processes import MANAGER_PID, ClientProcess
+from tests.simulator.variants.pause_run import time_at
 from zkv.core import features, operations
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import Echo, Welcome, encode
 from zkv.core.shardmap import shard_of
-from zkv.sim.processes import MANAGER_PID, ClientProcess
-from zkv.sim.variants.pause_run import time_at
 
 KEYS = [f"key{number}" for number in range(20)]
 HOUR_MS = 3_600_000

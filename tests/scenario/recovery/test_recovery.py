@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
+from tests.simulator.processes import MANAGER_PID, ClientProcess, ManagerProcess, SimulatedProcess
 from tests.support.wording import check_wording
 from zkv.core.epochs import COUNTER_RENEW_AT
 from zkv.core.manager.effects import Persist, Send, StoredState, apply_persist
@@ -16,7 +17,6 @@ from zkv.core.manager.state.map_recovery import NEWER_MAP_SILENCE_MS, NEWER_MAP_
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.shardmap import DEAD, DOWN, TIMELINE_GAP, UP, Delta, Member, Shard, ShardMap
-from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, SimulatedProcess
 
 KEYS = {f"key{number}": number for number in range(40)}
 

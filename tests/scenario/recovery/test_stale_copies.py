@@ -3,12 +3,12 @@
 import pytest
 
 from tests.scenario.recovery.test_restores import NEW, OLD, Durable
+from tests.simulator.processes import MANAGER_PID
 from tests.support.wording import check_wording
 from zkv.core import features, operations
 from zkv.core.manager.membership.roster import FORGET_DEAD_MS
 from zkv.core.node.copy_keeper import REPLACED_MS
 from zkv.core.node.replication.backfill_batches import BatchBuilder
-from zkv.sim.processes import MANAGER_PID
 from zkv.text.next_steps import next_steps
 from zkv.text.stale_copies import stale_copy_lines
 

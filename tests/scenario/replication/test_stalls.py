@@ -5,10 +5,11 @@ from itertools import count
 
 import pytest
 
+from tests.checkers.violations import Violation
 from tests.scenario.managed_cluster import ManagedCluster
 from tests.scenario.transaction_calls import write_both
 from tests.scenario.transactions.test_transaction_client import ManagedRunner, Stopped, at_call
-from zkv.checkers.violations import Violation
+from tests.simulator.checks.true_health import check_blocked_stream, check_stalls_end
 from zkv.core import operations
 from zkv.core.node.context import NodeContext
 from zkv.core.node.events import DiskReport
@@ -18,7 +19,6 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Load
 from zkv.core.shardmap import shard_of
 from zkv.core.stalls import STALL_MS
-from zkv.sim.checks.true_health import check_blocked_stream, check_stalls_end
 
 LONG_TIMEOUTS = {"heartbeat_ms": 250, "lease_ms": 2000, "suspect_ms": 30_000, "dead_ms": 60_000}
 """No failure detector acts during a test."""

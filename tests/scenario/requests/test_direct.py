@@ -3,11 +3,11 @@
 import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
+from tests.simulator.checks.in_step import CheckedClient, CheckedNode
+from tests.simulator.cluster import SimCluster
 from zkv.core.client.calls import Call
 from zkv.core.operations import GET, GETSET, INCR, PUT
 from zkv.core.transport.direct import DIRECT_BYTES
-from zkv.sim.checks.in_step import CheckedClient, CheckedNode
-from zkv.sim.cluster import SimCluster
 
 KEY = "key"
 

@@ -4,14 +4,14 @@ from itertools import count
 
 import pytest
 
+from tests.checkers.violations import Violation
 from tests.scenario.harness import S2, S, T
 from tests.scenario.requests.test_order import HOLDERS, held_by_disk, held_by_lock
 from tests.scenario.transaction_calls import Steps, cluster, put
-from zkv.checkers.violations import Violation
+from tests.simulator.cluster import SimCluster
 from zkv.core.node.node import Node
 from zkv.core.node.requests.fair_queue import STEP_MS
 from zkv.core.settings import ClusterSettings
-from zkv.sim.cluster import SimCluster
 
 
 @pytest.fixture

@@ -7,6 +7,7 @@ import pytest
 from tests.scenario.harness import CLUSTER, Bench, S
 from tests.scenario.managed_cluster import ManagedCluster
 from tests.scenario.requests.test_quiet_step import held_get
+from tests.simulator.processes import MANAGER_PID
 from tests.support.conditions import redefine, source_of
 from zkv.core.node.events import DiskReport
 from zkv.core.node.frames.from_manager import ManagerFrames
@@ -17,7 +18,6 @@ from zkv.core.node.requests.fair_queue import QueuedFrame
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import PUBLISH
 from zkv.core.settings import ClusterSettings
-from zkv.sim.processes import MANAGER_PID
 
 SECONDS = 32
 REST_MS = 60_000.0

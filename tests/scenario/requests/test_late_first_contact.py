@@ -1,8 +1,8 @@
 """A client that has waited long for its first map does not take that wait for the length of the network's links."""
 
 from tests.scenario.managed_cluster import ManagedCluster
+from tests.simulator.processes import MANAGER_PID, ClientProcess
 from zkv.core import operations
-from zkv.sim.processes import MANAGER_PID, ClientProcess
 
 
 def test_client_asks_for_a_newer_map_if_the_first_one_names_a_dead_node():

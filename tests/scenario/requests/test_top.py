@@ -8,6 +8,7 @@ from tests.scenario.harness import S2, S3, Bench, S, T
 from tests.scenario.memory.test_overflow import LONG, Disk
 from tests.scenario.parts import CLUSTER
 from tests.scenario.transaction_calls import Steps, ask_range, cluster, put
+from tests.simulator.checks.step_work import STEP_UNITS, MeteredNode
 from tests.support.wording import check_wording
 from zkv.core.key_names import WHOLE_KEY_BYTES
 from zkv.core.keys import member_prefix
@@ -20,7 +21,6 @@ from zkv.core.protocol.addresses import ClientRoute, ReaderRoute
 from zkv.core.protocol.collections import HASH, Header
 from zkv.core.protocol.messages import Status, StatusPull, encode, read
 from zkv.monitor.top import OUTDATED, SILENT, combine_usage, usage_reports
-from zkv.sim.checks.step_work import STEP_UNITS, MeteredNode
 from zkv.text.top import top_text, top_warnings
 from zkv.web.top_metrics import top_metrics
 

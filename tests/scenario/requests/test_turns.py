@@ -12,12 +12,12 @@ import pytest
 from tests.scenario.harness import Bench, S
 from tests.scenario.managed_cluster import ManagedCluster
 from tests.scenario.requests.workload import Workload
+from tests.simulator.bandwidth import ThrottledNetwork
+from tests.simulator.cpu_model import BufferedNetwork, CpuScheduler, TimedNode
+from tests.simulator.processes import ClientProcess, SimulatedProcess
 from zkv.core.client import routing
 from zkv.core.node.requests import fair_queue
 from zkv.core.protocol import wire
-from zkv.sim.bandwidth import ThrottledNetwork
-from zkv.sim.cpu_model import BufferedNetwork, CpuScheduler, TimedNode
-from zkv.sim.processes import ClientProcess, SimulatedProcess
 
 SLOWNESS = 64
 """Factor by which operations are slowed and batches are shrunk. This gives the same load with less to simulate."""

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import Any
 
 from tests.scenario.managed_cluster import ManagedCluster
+from tests.simulator.processes import ClientProcess
 from zkv.core import operations
 from zkv.core.client.calls import Call
-from zkv.sim.processes import ClientProcess
 
 
 class Workload:

@@ -12,8 +12,8 @@ import pytest
 
 from tests.scenario.harness import Bench, S
 from tests.scenario.managed_cluster import ManagedCluster
+from tests.simulator.bandwidth import ThrottledNetwork
 from zkv.core import operations
-from zkv.sim.bandwidth import ThrottledNetwork
 
 FAR = {"round_trip_ms": 500, "suspect_ms": 1000, "dead_ms": 2500, "lease_ms": 1500}
 """The settings that docs/operating/deploy.md recommends for round trips of half a second."""

@@ -1,12 +1,12 @@
 """Directed scenarios for bugs that random simulation runs have found. Each fails if its fix is reverted."""
 
+from tests.simulator.cluster import SimCluster
 from tests.unit.core.client.harness import A, B, C, ClientHarness, map_of
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.sending import ATTEMPT_MAX_MS
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.settings import ClusterSettings
-from zkv.sim.cluster import SimCluster
 
 
 def submit_long_poll(harness, timeout_ms):

@@ -13,9 +13,9 @@ from typing import Final
 
 import pytest
 
+from tests.checkers.linearizability import NOT_DONE, OK, UNKNOWN, History, Operation
 from tests.scenario.harness import Ask, Bench
 from tests.scenario.parts import SHARDS
-from zkv.checkers.linearizability import NOT_DONE, OK, UNKNOWN, History, Operation
 from zkv.core.node.replication import read_leases
 from zkv.core.shardmap import Shard, shard_of
 

@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 
+from tests.simulator.recipes.programs import Programs
 from tests.support.hosts import on_host
 from zkv import ClosedError, ConditionFailed, LockLost, TimedOut, WrongType
 from zkv.client.namespaces import stored_key
@@ -14,7 +15,6 @@ from zkv.client.transactions.group_commit import groups
 from zkv.client.transactions.group_commit.committer import GroupCommitter
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
-from zkv.sim.recipes.programs import Programs
 
 
 class Idle(Programs):

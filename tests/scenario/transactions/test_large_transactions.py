@@ -7,6 +7,7 @@ from tests.scenario.collection_calls import C
 from tests.scenario.harness import S2, S, T
 from tests.scenario.transaction_calls import OLD, RESOLVED_MS, Runner, Steps, cluster, put, values
 from tests.scenario.transactions.test_transaction_drafts import LENGTH, drafts_at, send_draft, take_over
+from tests.simulator.checks.step_work import MeteredNode
 from zkv.client.transactions import portions
 from zkv.core import features
 from zkv.core.limits import GRACE_MS, OLD_TRANSACTION_BYTES, OLD_TRANSACTION_KEYS, SHARE_ENTRIES
@@ -14,7 +15,6 @@ from zkv.core.node.execution import drafts, parts, step_executor
 from zkv.core.operations import ABORT, ATOMIC, COMMIT, INCR, LOCK, PREPARE
 from zkv.core.protocol.steps import Op, TransactionStep
 from zkv.errors import TooLarge, WrongType
-from zkv.sim.checks.step_work import MeteredNode
 
 ITEMS = 20
 

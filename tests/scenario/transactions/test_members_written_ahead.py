@@ -9,6 +9,7 @@ from tests.scenario.collection_calls import C, all_members, call
 from tests.scenario.harness import S, T
 from tests.scenario.transaction_calls import OLD, RESOLVED_MS, Runner, cluster, values
 from tests.scenario.transactions.test_transaction_drafts import take_over
+from tests.simulator.checks.step_work import MeteredNode
 from zkv.client.transactions import portions
 from zkv.core.limits import SHARE_NEW_ENTRIES
 from zkv.core.node.collections import collection
@@ -18,7 +19,6 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.steps import LOCKED, Intent
 from zkv.core.shardmap import shard_of
 from zkv.errors import OutOfMemory, TooLarge, WrongType
-from zkv.sim.checks.step_work import MeteredNode
 
 ITEMS = list(range(24))
 COLLECTED_MS = 300

@@ -6,13 +6,13 @@ from contextlib import asynccontextmanager
 import pytest
 
 from tests.sim.test_call_costs import QuietPrograms
+from tests.simulator.hosts.host import current_host
 from tests.support.hosts import on_host, outage
 from zkv import AsyncClient, TimedOut, Unavailable
 from zkv.client.namespaces import stored_key
 from zkv.core import features
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
-from zkv.sim.hosts.host import current_host
 
 KEY, QUIET = "key", "page"
 """The second is never written, but the keys of `churn` begin with it."""

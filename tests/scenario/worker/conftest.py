@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.simulator.hosts.substitutes import MANAGER_ADDRESS
 from zkv.client.recipes.queues.job import JobSource
 from zkv.runtime.logs.options import LogOptions
-from zkv.sim.hosts.substitutes import MANAGER_ADDRESS
 from zkv.worker import pool, starting, supervisor
 from zkv.worker.messages import Finished, Loaded, encode, receive
 from zkv.worker.options import WorkerOptions

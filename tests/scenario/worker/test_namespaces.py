@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from tests.sim.test_call_costs import QuietPrograms
+from tests.simulator.hosts.substitutes import MANAGER_ADDRESS
 from tests.support.hosts import on_host
 from zkv import AsyncClient
-from zkv.sim.hosts.substitutes import MANAGER_ADDRESS
 from zkv.worker import namespaces
 from zkv.worker.schedules import Interval
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from zkv.bench.chaos.crowd.check import Draw, check_burst
-from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN
+from tests.chaos.crowd.check import Draw, check_burst
+from tests.checkers.serializability import NOT_DONE, OK, UNKNOWN
 
 DRAWS = {
     "first": Draw("transact", "a", 0, 10, OK, 1),

@@ -2,13 +2,13 @@
 
 import pytest
 
-from zkv.bench.chaos.check import ClusterRecords
-from zkv.bench.chaos.datatypes.history import ADD, DEQUE, LIST, TAKE_FIRST, EndRecord, ResultRecord, StartRecord
-from zkv.bench.chaos.gateways.check import check_gateways
-from zkv.bench.chaos.gateways.teller import BRIEF, COUNTER, LASTING, LOG, TRANSFER_COUNT
-from zkv.bench.chaos.recorder import Recorder
-from zkv.bench.chaos.teller import TRANSFER, Ended, Started
-from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN
+from tests.chaos.check import ClusterRecords
+from tests.chaos.datatypes.history import ADD, DEQUE, LIST, TAKE_FIRST, EndRecord, ResultRecord, StartRecord
+from tests.chaos.gateways.check import check_gateways
+from tests.chaos.gateways.teller import BRIEF, COUNTER, LASTING, LOG, TRANSFER_COUNT
+from tests.chaos.recorder import Recorder
+from tests.chaos.teller import TRANSFER, Ended, Started
+from tests.checkers.serializability import NOT_DONE, OK, UNKNOWN
 
 KILLED = None
 CASES = {

@@ -2,8 +2,8 @@
 
 import pytest
 
-from zkv.bench.chaos.groups.check import Receipt, check_receipts
-from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN
+from tests.chaos.groups.check import Receipt, check_receipts
+from tests.checkers.serializability import NOT_DONE, OK, UNKNOWN
 
 ACKNOWLEDGED, UNANSWERED = Receipt("a", 0, "first"), Receipt("a", 1, "second")
 OF_KILLED_WORKERS = {Receipt("b", 0, "third"), Receipt("b", 1, "fourth")}

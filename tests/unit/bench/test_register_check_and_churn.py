@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from zkv.bench.chaos import churn
-from zkv.bench.chaos import register_check as check
+from tests.chaos import churn
+from tests.chaos import register_check as check
 
 MARGIN_MS, TTL_MS, NEVER = 10.0, 500.0, float("inf")
 

@@ -2,9 +2,9 @@
 
 import pytest
 
+from tests.chaos.streams.check import Add, check_streams
+from tests.checkers.serializability import NOT_DONE, OK, UNKNOWN
 from zkv import StreamEntry, StreamId
-from zkv.bench.chaos.streams.check import Add, check_streams
-from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN
 
 ADDS = {
     "a": Add(["east"], 0, 1, OK, "9-0"),

@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from zkv.bench.chaos.check import ClusterRecords
-from zkv.bench.chaos.datatypes import model
-from zkv.bench.chaos.datatypes.history import (
+from tests.chaos.check import ClusterRecords
+from tests.chaos.datatypes import model
+from tests.chaos.datatypes.history import (
     ADD,
     ADD_FIRST,
     DEAD,
@@ -34,9 +34,9 @@ from zkv.bench.chaos.datatypes.history import (
     StartRecord,
     score_of,
 )
-from zkv.bench.chaos.datatypes.summary import check_warehouse
-from zkv.bench.chaos.recorder import Recorder
-from zkv.checkers.serializability import NOT_DONE, OK, UNKNOWN
+from tests.chaos.datatypes.summary import check_warehouse
+from tests.chaos.recorder import Recorder
+from tests.checkers.serializability import NOT_DONE, OK, UNKNOWN
 
 KILLED = None
 APART_MS = 10_000

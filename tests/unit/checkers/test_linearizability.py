@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from zkv.checkers.linearizability import (
+from tests.checkers.linearizability import (
     EVICTED,
     EXPIRED,
     EXPIRING,
@@ -19,7 +19,7 @@ from zkv.checkers.linearizability import (
     Operation,
     Scan,
 )
-from zkv.checkers.violations import Violation
+from tests.checkers.violations import Violation
 
 Row = tuple[str, Any, int | None, float, float, str]
 """(kind, value, version, start, end, outcome) of one operation on the key."""

@@ -7,9 +7,9 @@ from collections import Counter, defaultdict
 
 import pytest
 
-from zkv.checkers import linearizability
-from zkv.checkers.serializability import MAX_SHOWN, NOT_DONE, OK, UNKNOWN, Append, Read, Transaction, check
-from zkv.checkers.violations import Violation
+from tests.checkers import linearizability
+from tests.checkers.serializability import MAX_SHOWN, NOT_DONE, OK, UNKNOWN, Append, Read, Transaction, check
+from tests.checkers.violations import Violation
 
 
 def txn(steps, start_ms=0, end_ms=100, outcome=OK):

@@ -6,19 +6,18 @@ from pathlib import Path
 
 import pytest
 
-import zkv
-from zkv.bench.chaos.bank_check import BANK_BREACHES
-from zkv.bench.chaos.check import BREACHES
-from zkv.checkers.violations import KINDS, Violation, kind_of
-from zkv.sim.checks.rule_coverage import RULE_COUNTERS
+from tests.chaos.bank_check import BANK_BREACHES
+from tests.chaos.check import BREACHES
+from tests.checkers.violations import KINDS, Violation, kind_of
+from tests.simulator.checks.rule_coverage import RULE_COUNTERS
 
-PACKAGE = Path(zkv.__file__).parent
+TESTS = Path(__file__).parents[2]
 REPORTING_FUNCTIONS = {"Violation", "violation", "_fail", "_report"}
 
 
 def kinds_in_source():
     """Return the literal kinds that the checks pass when they report a violation."""
-    paths = [*PACKAGE.glob("checkers/*.py"), *PACKAGE.glob("sim/**/*.py"), *PACKAGE.glob("bench/chaos/**/*.py")]
+    paths = [*TESTS.glob("checkers/*.py"), *TESTS.glob("simulator/**/*.py"), *TESTS.glob("chaos/**/*.py")]
     nodes = (node for path in paths for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
     return {
         node.args[0].value

@@ -21,7 +21,6 @@ NEED_NO_CLUSTER = (
     "scratch",
     "completion",
     "manager",
-    "bench campaign",
     "admin verify",
     "admin recover",
     "admin secret",

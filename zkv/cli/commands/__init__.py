@@ -31,5 +31,4 @@ zkv scratch:
     scratch_jobs     ends the background jobs of that shell
 
 zkv-bench:
-    chaos            campaign
 """

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.simulator import cluster as simulated
 from tests.unit.core.manager.harness import CLUSTER, ManagerHarness, boot_of
 from zkv.core.manager import outbox
 from zkv.core.manager.admin.commands import VERBS
@@ -18,7 +19,6 @@ from zkv.core.placement.initial import Candidate, initial_placement
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.settings import ClusterSettings
-from zkv.sim import cluster as simulated
 
 
 def test_repairs_are_placed_before_balancing_finishes() -> None:

@@ -1,0 +1,656 @@
+"""Define the mutations that break the safety rules of transactions (SAFETY 42 to 48)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Mapping, Sequence
+from typing import Any
+
+from tests.simulator.mutations.catalog import transaction_mutation
+from tests.simulator.mutations.patch import Patch
+from zkv.client.contention.key_queues import Ticket
+from zkv.client.plans import Step
+from zkv.client.transactions import commit, coordinator, view
+from zkv.client.transactions.commit import Conflict, Prepared, TransactionAttempt
+from zkv.client.transactions.coordinator import ID_BYTES, Coordinator
+from zkv.client.transactions.footprint import Share
+from zkv.core import operations
+from zkv.core.client.calls import Call, OpResult
+from zkv.core.node.execution import lock_queue, resolver, room, staging, step_executor
+from zkv.core.node.execution.lock_queue import LockQueue
+from zkv.core.node.execution.order import RequestOrder
+from zkv.core.node.execution.parts import Parts
+from zkv.core.node.execution.resolve_routes import ResolveRoutes
+from zkv.core.node.execution.resolver import Resolver
+from zkv.core.node.execution.staging import Row, Staging
+from zkv.core.node.execution.step_executor import RESOLVER, StepExecutor, Writer
+from zkv.core.node.fast_path import FastPath
+from zkv.core.node.memory.evictor import Evictor
+from zkv.core.node.memory.expiration import Expiration
+from zkv.core.node.memory.memory_limit import MemoryLimit
+from zkv.core.node.replication.read_leases import ReadLeases
+from zkv.core.node.requests.request import ClientRequest
+from zkv.core.node.serving import executor
+from zkv.core.node.serving.executor import Executor
+from zkv.core.node.serving.handlers.ranges import RangeHandler
+from zkv.core.node.storage.locks import Claim, Locks, OpenTransaction
+from zkv.core.node.storage.open_flushes import OpenFlushes
+from zkv.core.node.storage.store import Store
+from zkv.core.protocol.messages import APPLY, WritesPart
+from zkv.core.protocol.steps import COMMITTED, Op, StepResult, TransactionStep
+from zkv.errors import ZkvError
+
+_Sending = Generator[Step, Any, Any]
+
+
+def _change_parts(patch: Patch, change: Callable[[WritesPart], WritesPart]) -> None:
+    """Change the part in which each step is applied and replicated."""
+    former = StepExecutor._part_of
+    patch.set(StepExecutor, "_part_of", lambda *arguments: change(former(*arguments)))
+
+
+def _skip_commit_waits(patch: Patch, skips: Callable[[StepExecutor], bool]) -> None:
+    """Let the reply to a step wait for no commit if `skips` holds after its execution."""
+    former = StepExecutor.execute
+
+    def execute(self: StepExecutor, *arguments: Any) -> dict[Any, int]:
+        waits = former(self, *arguments)
+        return {} if skips(self) else waits
+
+    patch.set(StepExecutor, "execute", execute)
+
+
+def _validate_instead(patch: Patch, change: Callable[[TransactionStep], TransactionStep]) -> None:
+    """Validate other reads than those that a step names."""
+    former = StepExecutor._reads_are_current
+    patch.set(StepExecutor, "_reads_are_current", lambda self, shard, step: former(self, shard, change(step)))
+
+
+def _on_step_error(patch: Patch, react: Callable[[TransactionAttempt, ZkvError], None]) -> None:
+    """Call `react` before the error of a step leaves its attempt."""
+    former = TransactionAttempt._send_checked
+
+    def send_checked(self: TransactionAttempt, *arguments: Any, **options: Any) -> _Sending:
+        try:
+            return (yield from former(self, *arguments, **options))
+        except ZkvError as error:
+            react(self, error)
+            raise
+
+    patch.set(TransactionAttempt, "_send_checked", send_checked)
+
+
+@transaction_mutation
+def rule_42_failed_write_skipped(patch: Patch) -> None:
+    """A step skips an operation that fails, and applies the others."""
+    patch.set(staging, "fails_step", lambda op, status: False)
+
+
+@transaction_mutation
+def rule_42_writes_not_staged(patch: Patch) -> None:
+    """An operation does not see the earlier writes of its step."""
+    former = Staging.evaluate
+
+    def evaluate(self: Staging, step_op: Op) -> tuple[int, int, Any]:
+        hidden = self._entries.pop(step_op.key, None)
+        try:
+            return former(self, step_op)
+        finally:
+            if hidden is not None:
+                self._entries.setdefault(step_op.key, hidden)
+
+    patch.set(Staging, "evaluate", evaluate)
+
+
+@transaction_mutation
+def rule_42_rows_in_separate_batches(patch: Patch) -> None:
+    """The first entry of a step is sent in a batch of its own."""
+    former = StepExecutor.apply
+
+    def apply(self: StepExecutor, writer: Writer, shard: int, rows: Sequence[Row], *others: Any) -> Any:
+        if len(rows) > 1:
+            former(self, writer, shard, rows[:1])
+            self.primary.flush()
+            rows = rows[1:]
+        return former(self, writer, shard, rows, *others)
+
+    patch.set(StepExecutor, "apply", apply)
+
+
+@transaction_mutation
+def rule_42_rows_numbered_like_operations(patch: Patch) -> None:
+    """The entries of a step are numbered from 0, as if each were an operation of the request."""
+    _change_parts(patch, lambda part: part._replace(indices=None))
+
+
+@transaction_mutation
+def rule_42_result_on_first_row(patch: Patch) -> None:
+    """The first entry of a step carries its result, so that a retry finds none."""
+    _change_parts(patch, lambda part: part._replace(results=part.results[::-1]) if part.results else part)
+
+
+@transaction_mutation
+def rule_42_step_acknowledged_early(patch: Patch) -> None:
+    """The reply to a step does not wait for its commit."""
+    _skip_commit_waits(patch, lambda steps: True)
+
+
+@transaction_mutation
+def rule_42_unchanged_step_acknowledged_early(patch: Patch) -> None:
+    """The reply to a FINISH that changed nothing does not wait for the commit of earlier writes."""
+    _skip_commit_waits(patch, lambda steps: not steps.primary._dirty)
+
+
+@transaction_mutation
+def rule_42_range_not_held(patch: Patch) -> None:
+    """The reply to a range does not wait for the commit of its shard."""
+    patch.edit(RangeHandler, "execute", "self.primary.depend_on_shard(waits, shard)", "pass")
+
+
+@transaction_mutation
+def rule_42_unchanged_step_forgotten(patch: Patch) -> None:
+    """An ATOMIC whose writes changed nothing leaves no result, so that its retry is executed."""
+    patch.set(step_executor, "may_write", lambda ops: False)
+
+
+@transaction_mutation
+def rule_43_reads_not_validated(patch: Patch) -> None:
+    """A step does not compare the versions of the keys that were read."""
+    _validate_instead(patch, lambda step: step._replace(reads=()))
+
+
+@transaction_mutation
+def rule_43_missing_keys_not_validated(patch: Patch) -> None:
+    """A step does not check that a missing key is still missing."""
+    _validate_instead(patch, lambda step: step._replace(reads=[read for read in step.reads if read.version]))
+
+
+@transaction_mutation
+def rule_43_range_end_not_validated(patch: Patch) -> None:
+    """The validation of a range misses a key after the last one that was read."""
+
+    def shorten(step: TransactionStep) -> TransactionStep:
+        return step._replace(ranges=[span._replace(length=span.length - 1) for span in step.ranges])
+
+    _validate_instead(patch, shorten)
+
+
+@transaction_mutation
+def rule_43_reads_not_locked(patch: Patch) -> None:
+    """A record or intent does not lock the keys that were read."""
+    former = step_executor.locking_intent
+    patch.set(step_executor, "locking_intent", lambda step, claim: former(step, claim)._replace(read_keys=[]))
+
+
+@transaction_mutation
+def rule_43_reads_ignore_write_locks(patch: Patch) -> None:
+    """A PREPARE may read a key that another transaction has locked for writing."""
+    patch.set(Claim, "conflicts_with", lambda self, other: self._writes_into(other))
+
+
+@transaction_mutation
+def rule_43_ranges_not_locked(patch: Patch) -> None:
+    """A PREPARE may write into a range that another transaction has locked."""
+    patch.edit(Claim, "_writes_into", "in other.ranges", "in ()")
+
+
+@transaction_mutation
+def rule_43_backfill_without_locks(patch: Patch) -> None:
+    """A learner does not derive locks from the records and intents in a chunk."""
+    patch.edit(Store, "_set", "self._derive(", "is_internal(key) or self._derive(")
+
+
+@transaction_mutation
+def rule_43_locks_outlive_their_shard(patch: Patch) -> None:
+    """A node keeps the locks of a shard whose copy it clears."""
+    patch.set(Locks, "clear", lambda self, shard: None)
+
+
+@transaction_mutation
+def rule_43_readers_not_validated(patch: Patch) -> None:
+    """A transaction without writes does not read its keys again."""
+    patch.edit(Coordinator, "_commit", "!= list(footprint.reads.values())", "is None")
+
+
+@transaction_mutation
+def rule_43_later_reads_not_validated(patch: Patch) -> None:
+    """Of several reads of one key or collection, only the first is validated."""
+    patch.edit(Coordinator, "_commit", "if footprint.is_stale:", "if False:")
+
+
+@transaction_mutation
+def rule_43_missing_keys_read_again(patch: Patch) -> None:
+    """A transaction without writes validates missing keys by reading them again."""
+
+    def versions_of_existing_keys(call: Call) -> list[int]:
+        versions, found, *_ = call.columns()
+        return [version if exists else 0 for version, exists in zip(versions, found, strict=True)]
+
+    patch.set(coordinator, "can_be_read_again", lambda footprint: not footprint.ranges)
+    patch.set(commit, "_versions_of", versions_of_existing_keys)
+
+
+@transaction_mutation
+def rule_43_exceptions_not_validated(patch: Patch) -> None:
+    """An exception of the function is raised without validating its reads."""
+    patch.set(Coordinator, "_validate_for", lambda *_: iter(()))
+
+
+@transaction_mutation
+def rule_43_rejections_not_validated(patch: Patch) -> None:
+    """The error with which one shard rejects an operation is raised without validating the reads in the others."""
+    patch.set(coordinator, "is_rejection_in_doubt", lambda *_: False)
+
+
+@transaction_mutation
+def rule_43_accepted_calls_not_binding(patch: Patch) -> None:
+    """A commit drops a stream entry whose explicit id it refuses, although the function was given that id."""
+    patch.set(view, "binding_write", lambda op, call, result: op)
+
+
+@transaction_mutation
+def rule_44_fast_path_ignores_locks(patch: Patch) -> None:
+    """The fast path executes operations on locked keys."""
+    patch.set(FastPath, "_meets_lock", lambda *_: False)
+
+
+@transaction_mutation
+def rule_44_bulk_writes_ignore_locks(patch: Patch) -> None:
+    """A batch of puts is executed in bulk when its wait for a lock ends."""
+    patch.edit(Executor, "execute", " and not meets_locks", "")
+
+
+@transaction_mutation
+def rule_44_atomic_ignores_locks(patch: Patch) -> None:
+    """An ATOMIC is executed when its wait for a lock ends."""
+    former = StepExecutor._refuse_blocked
+
+    def refuse_blocked(self: StepExecutor, request: ClientRequest, shard: int, key: bytes) -> None:
+        if request.op != operations.ATOMIC:
+            former(self, request, shard, key)
+
+    patch.set(StepExecutor, "_refuse_blocked", refuse_blocked)
+
+
+@transaction_mutation
+def rule_44_inserts_ignore_ranges(patch: Patch) -> None:
+    """A plain write may insert a key into a locked range."""
+    patch.edit(Claim, "covers", "bool(self.ranges)", "False")
+
+
+@transaction_mutation
+def rule_44_locked_entries_reclaimed(patch: Patch) -> None:
+    """The periodic reclaim deletes an expired entry that is locked."""
+    patch.set(Expiration, "_park_blocked", lambda self, rows: rows)
+
+
+@transaction_mutation
+def rule_44_locked_entries_expire_on_access(patch: Patch) -> None:
+    """An operation deletes an expired entry that is locked."""
+    patch.edit(Expiration, "expire_on_access", "self._is_pinned(shard, key)", "False")
+
+
+@transaction_mutation
+def rule_44_expired_entries_read(patch: Patch) -> None:
+    """An operation reads an expired entry that a lock has kept."""
+    patch.set(executor, "_has_expired", lambda expires_ms, cluster_ms: False)
+
+
+@transaction_mutation
+def rule_44_locked_entries_evicted(patch: Patch) -> None:
+    """Eviction takes entries that are locked."""
+    patch.set(Locks, "prevents_eviction", lambda self, shard, key: False)
+
+
+@transaction_mutation
+def rule_44_records_evicted(patch: Patch) -> None:
+    """Eviction takes records and intents."""
+    patch.edit(Evictor, "_is_evictable", "is_internal(key)", "False")
+
+
+@transaction_mutation
+def rule_44_waiting_write_overtaken(patch: Patch) -> None:
+    """A write keeps waiting for a lock while a later request of its client is executed."""
+    patch.set(RequestOrder, "end_earlier_waits", lambda *_: False)
+
+
+@transaction_mutation
+def rule_44_fast_path_overtakes_waiting_write(patch: Patch) -> None:
+    """The fast path serves a client whose earlier write waits for a lock in another shard."""
+    patch.set(LockQueue, "concerns", lambda *_: False)
+    patch.set(RequestOrder, "holds_any", lambda *_: False)
+
+
+@transaction_mutation
+def rule_44_waiting_locks_overtaken(patch: Patch) -> None:
+    """A waiting LOCK has no precedence over later steps, and can starve."""
+    patch.set(LockQueue, "has_precedence", lambda *_: False)
+
+
+@transaction_mutation
+def rule_45_reads_ignore_prepared_writes(patch: Patch) -> None:
+    """A read returns the value that a prepared write will replace."""
+    original = patch.set(Locks, "blocks", None)
+
+    def blocks(self: Locks, shard: int, key: str | bytes, *, writes: bool) -> bool:
+        if not writes:
+            return False
+        return bool(original(self, shard, key, writes=True))
+
+    patch.set(Locks, "blocks", blocks)
+
+
+@transaction_mutation
+def rule_45_backups_ignore_prepared_writes(patch: Patch) -> None:
+    """A backup serves a key that has a prepared write."""
+    patch.edit(ReadLeases, "read", "store.locks.blocks(shard, key, writes=False)", "False")
+
+
+@transaction_mutation
+def rule_45_ranges_ignore_prepared_writes(patch: Patch) -> None:
+    """A range is read although a write into it is prepared."""
+    patch.set(Locks, "blocks_range", lambda self, shard, low, high: False)
+
+
+@transaction_mutation
+def rule_45_scans_do_not_wait(patch: Patch) -> None:
+    """A scan does not wait for prepared writes under its prefix."""
+    patch.set(Claim, "writes_under", lambda self, prefix: False)
+
+
+@transaction_mutation
+def rule_45_scans_executed_after_their_wait(patch: Patch) -> None:
+    """A scan is executed when its wait ends, although the prepared writes remain."""
+    patch.set(lock_queue, "must_be_refused", lambda blocker: False)
+
+
+@transaction_mutation
+def flush_deletes_later_writes(patch: Patch) -> None:
+    """A flush deletes every key that it lists, whenever that was written."""
+    patch.set(OpenFlushes, "origin_of", lambda self, shard, key: 0)
+
+
+@transaction_mutation
+def flush_keeps_updated_keys(patch: Patch) -> None:
+    """A primary takes every write during a flush for a put."""
+    patch.set(OpenFlushes, "before_write", lambda self, part, updated: None)
+
+
+@transaction_mutation
+def flush_trusts_a_new_primary(patch: Patch) -> None:
+    """A primary that has not seen the beginning of a flush takes the writes since then for puts."""
+    patch.set(OpenFlushes, "is_open", lambda self, shard, key, position: True)
+
+
+@transaction_mutation
+def rule_46_participants_prepared_with_the_home(patch: Patch) -> None:
+    """The client prepares the participants without waiting for the record."""
+    patch.edit(TransactionAttempt, "prepare", "{home: shares[home]}", "shares")
+
+
+@transaction_mutation
+def rule_46_deleted_record_returns(patch: Patch) -> None:
+    """A step creates a record again that has been deleted."""
+    former = StepExecutor._check_record
+
+    def check_record(
+        self: StepExecutor,
+        shard: int,
+        key: bytes,
+        step: TransactionStep,
+        own: OpenTransaction | None,
+        *,
+        is_atomic: bool,
+    ) -> None:
+        if own is None:
+            step = step._replace(version=0)
+        former(self, shard, key, step, own, is_atomic=is_atomic)
+
+    patch.set(StepExecutor, "_check_record", check_record)
+
+
+@transaction_mutation
+def rule_46_commit_ignores_version(patch: Patch) -> None:
+    """COMMIT does not compare the version of the record."""
+    former = StepExecutor._commit
+
+    def commit_any(
+        self: StepExecutor, writer: Writer, shard: int, key: bytes, own: OpenTransaction | None, _: int
+    ) -> Any:
+        return former(self, writer, shard, key, own, 0 if own is None else own.version)
+
+    patch.set(StepExecutor, "_commit", commit_any)
+
+
+@transaction_mutation
+def rule_46_committed_record_aborted(patch: Patch) -> None:
+    """ABORT deletes a committed record."""
+    patch.set(step_executor, "may_discard", lambda own: True)
+
+
+def _discard_on_abort(patch: Patch) -> None:
+    """Let a participant discard a prepared intent when a client sends ABORT, as the nodes of zkv 0.2 do."""
+    patch.set(StepExecutor, "_abort", StepExecutor.discard)
+
+
+@transaction_mutation
+def rule_46_abort_discards_prepared_intent(patch: Patch) -> None:
+    """A participant obeys ABORT, and the client sends it after an exception that follows its COMMIT."""
+    _discard_on_abort(patch)
+    former = TransactionAttempt._send_checked
+
+    def send_checked(self: TransactionAttempt, *arguments: Any, **options: Any) -> _Sending:
+        replies = yield from former(self, *arguments, **options)
+        self._may_have_committed = False
+        return replies
+
+    patch.set(TransactionAttempt, "_send_checked", send_checked)
+
+
+@transaction_mutation
+def rule_46_open_record_finished(patch: Patch) -> None:
+    """FINISH applies a record that is not committed."""
+    patch.set(step_executor, "may_finish_record", lambda record: True)
+
+
+@transaction_mutation
+def rule_46_home_deletes_record_early(patch: Patch) -> None:
+    """The home deletes an old committed record without waiting for its participants."""
+    former = Resolver._resolve_record
+
+    def resolve_record(self: Resolver, shard: int, key: bytes, record: OpenTransaction, relays: Any) -> None:
+        if record.intent.state == COMMITTED:
+            self.steps.finish(RESOLVER, shard, key)
+        else:
+            former(self, shard, key, record, relays)
+
+    patch.set(Resolver, "_resolve_record", resolve_record)
+
+
+@transaction_mutation
+def rule_42_unknown_version_is_zero(patch: Patch) -> None:
+    """A committed write reports the version 0 if its participant has not told its version."""
+    version_of = StepResult.version_of
+    patch.set(StepResult, "version_of", lambda self, reported, prepared_version: version_of(self, reported, 0))
+
+
+@transaction_mutation
+def rule_46_client_deletes_record_early(patch: Patch) -> None:
+    """The client deletes the record although a participant has not finished."""
+    former = TransactionAttempt._finish
+
+    def finish(self: TransactionAttempt, home: int, others: Mapping[int, Share], needs_versions: bool) -> _Sending:
+        finished = yield from former(self, home, others, needs_versions)
+        if not self._home_finishes and len(finished) < len(others):
+            yield from self._clean_up(operations.FINISH, [home])
+        return finished
+
+    patch.set(TransactionAttempt, "_finish", finish)
+
+
+@transaction_mutation
+def rule_46_refused_finish_counts(patch: Patch) -> None:
+    """The client takes the refusal of a FINISH for its success."""
+
+    def finish_participants(self: TransactionAttempt, shards: Sequence[int]) -> _Sending:
+        replies = yield from self._clean_up(operations.FINISH, shards)
+        return {shard: None for shard, reply in zip(shards, replies, strict=True) if isinstance(reply, OpResult)}
+
+    patch.set(TransactionAttempt, "_finish_participants", finish_participants)
+
+
+@transaction_mutation
+def rule_46_intents_time_out(patch: Patch) -> None:
+    """A participant discards an old intent without asking the home."""
+    patch.set(Resolver, "_ask_home", Resolver._resolve_record)
+
+
+@transaction_mutation
+def rule_46_open_record_reported_as_committed(patch: Patch) -> None:
+    """The home tells a participant to apply a transaction that is only prepared."""
+    patch.set(resolver, "has_outcome", lambda record: True)
+
+
+@transaction_mutation
+def rule_47_uncommitted_outcome_announced(patch: Patch) -> None:
+    """The home tells the participants to apply before its backups have the committed record."""
+    patch.set(Resolver, "_may_announce", lambda self, shard, key: True)
+    patch.set(Resolver, "_is_ready", lambda self, shard, key: True)
+
+
+@transaction_mutation
+def rule_47_uncommitted_outcome_answered(patch: Patch) -> None:
+    """The home answers a query before its backups have the committed record."""
+    patch.set(Resolver, "_may_answer", lambda self, shard, key, record: resolver.has_outcome(record))
+
+
+@transaction_mutation
+def rule_47_uncommitted_abort_answered(patch: Patch) -> None:
+    """The home reports a record as missing before its backups have deleted it."""
+    former = Resolver._may_answer
+    patch.set(
+        Resolver, "_may_answer", lambda self, shard, key, record: record is None or former(self, shard, key, record)
+    )
+
+
+@transaction_mutation
+def rule_47_outcomes_not_relayed(patch: Patch) -> None:
+    """A node sends the outcome of a transaction only directly, even to a node that it cannot reach."""
+    patch.set(ResolveRoutes, "next_relays", lambda _: [])
+
+
+@transaction_mutation
+def rule_47_aborted_while_waiting_for_room(patch: Patch) -> None:
+    """A home takes a transaction for abandoned while its client repeats a step at a full node."""
+    patch.set(Resolver, "keep_alive", lambda *_: None)
+
+
+@transaction_mutation
+def rule_47_step_waits_for_its_own_locks(patch: Patch) -> None:
+    """A step waits for the eviction of entries that its own transaction has locked."""
+    patch.set(MemoryLimit, "waits_for_locks", lambda *_: False)
+    patch.set(room, "_locked_by", lambda *_: set())
+
+
+@transaction_mutation
+def rule_47_uncommitted_finish_reported(patch: Patch) -> None:
+    """A participant reports that it has finished before its backups have."""
+    patch.set(Resolver, "_may_confirm", lambda self, verb, shard, key: verb == APPLY)
+
+
+@transaction_mutation
+def rule_47_resolved_without_leases(patch: Patch) -> None:
+    """A primary without leases answers queries."""
+    patch.set(Resolver, "_has_leases", lambda self, shard: shard in self.primary.active)
+
+
+@transaction_mutation
+def rule_47_idle_nodes_do_not_resolve(patch: Patch) -> None:
+    """An abandoned transaction does not end idle mode, in which nodes have no leases."""
+    former = Resolver.__init__
+    patch.set(Resolver, "__init__", lambda self, steps, link, on_activity: former(self, steps, link, lambda: None))
+
+
+@transaction_mutation
+def rule_48_unknown_outcome_aborted(patch: Patch) -> None:
+    """The client aborts a transaction whose COMMIT has an unknown outcome, on nodes that obey it."""
+    _discard_on_abort(patch)
+    _on_step_error(patch, lambda attempt, error: setattr(attempt, "_may_have_committed", False))
+
+
+@transaction_mutation
+def rule_48_interrupted_commit_aborted(patch: Patch) -> None:
+    """The client aborts a transaction when an exception interrupts its COMMIT, on nodes that obey it."""
+    _discard_on_abort(patch)
+    former = TransactionAttempt._send
+
+    def send(self: TransactionAttempt, *arguments: Any) -> _Sending:
+        self._may_have_committed = False
+        return former(self, *arguments)
+
+    patch.set(TransactionAttempt, "_send", send)
+
+
+@transaction_mutation
+def rule_48_unknown_outcome_reported_as_failure(patch: Patch) -> None:
+    """The client reports that an ATOMIC without a reply was not done."""
+    former = TransactionAttempt._send_checked
+
+    def send_checked(self: TransactionAttempt, op: int, shares: Mapping[int, Share], **options: Any) -> _Sending:
+        if op == operations.ATOMIC:
+            options["decides"] = False
+        return former(self, op, shares, **options)
+
+    patch.set(TransactionAttempt, "_send_checked", send_checked)
+
+
+@transaction_mutation
+def rule_48_unknown_outcome_repeated(patch: Patch) -> None:
+    """The client runs the function again after a step with an unknown outcome."""
+
+    def repeat_if_unknown(attempt: TransactionAttempt, error: ZkvError) -> None:
+        if error.outcome_unknown:
+            raise Conflict from None
+
+    _on_step_error(patch, repeat_if_unknown)
+
+
+@transaction_mutation
+def rule_48_undecided_transaction_named(patch: Patch) -> None:
+    """The client's next PREPARE has a participant finish a transaction whose COMMIT was only sent."""
+    former = TransactionAttempt.decide
+
+    def decide(self: TransactionAttempt, prepared: Prepared, **options: Any) -> _Sending:
+        self._decided.add(self.transaction, prepared.others)
+        return former(self, prepared, **options)
+
+    patch.set(TransactionAttempt, "decide", decide)
+
+
+@transaction_mutation
+def rule_48_attempts_share_an_id(patch: Patch) -> None:
+    """All attempts of a transaction have the same id."""
+    patch.set(Coordinator, "_new_id", lambda self: bytes(ID_BYTES))
+
+
+@transaction_mutation
+def rule_58_places_forgotten(patch: Patch) -> None:
+    """A request whose wait has ended starts again at the end of the queue."""
+    patch.set(LockQueue, "_keep_for_retry", lambda self, place, *_: self._remove(place))
+
+
+@transaction_mutation
+def rule_58_aborted_lock_granted(patch: Patch) -> None:
+    """A LOCK keeps waiting after its transaction was aborted, and then locks the keys for nobody."""
+    patch.set(LockQueue, "_end_lock_steps", lambda *_: None)
+
+
+@transaction_mutation
+def rule_58_callers_take_no_turns(patch: Patch) -> None:
+    """The transactions of one client do not wait for each other, so they all conflict."""
+    patch.set(Ticket, "try_take", lambda *_: True)
+
+
+@transaction_mutation
+def rule_42_parts_outlive_their_keys(patch: Patch) -> None:
+    """A primary applies the parts of a step although a key has changed since it evaluated them."""
+    patch.set(Parts, "is_current", lambda *_: True)

@@ -1,0 +1,36 @@
+"""Give a simulated client what the production coordinator needs of a `Client`."""
+
+from __future__ import annotations
+
+from tests.simulator.processes import MANAGER_PID, ClientProcess
+from tests.simulator.transactions.interpreter import DEFAULT_TIMEOUT_S, Interpreter
+from tests.simulator.transactions.namespace import InNamespace
+from zkv.client.contention.shared import SharedState
+from zkv.client.plans import Procedure
+
+
+class SimCommitter(InNamespace):
+    """A `Committer` for one simulated client."""
+
+    manager = MANAGER_PID
+    timeout_s = DEFAULT_TIMEOUT_S
+
+    def __init__(self, client: ClientProcess, *, finishes_itself: bool) -> None:
+        """If it `finishes_itself`, it sends FINISH for its transactions, as zkv 0.2 does."""
+        self._client = client
+        self.shared = SharedState(client.core.state, client.now_ms)
+        if finishes_itself:
+            self.shared.decided.home_finishes = lambda: False
+
+    def ignore_features(self) -> None:
+        """Let its transactions behave as they do while the cluster has a node of zkv 0.3."""
+        self.shared.has_feature = lambda name: False  # type: ignore[method-assign]
+
+    def _shared_state(self) -> SharedState:
+        return self.shared
+
+    def _clean_up(self, steps: Procedure[None]) -> None:
+        if self._client.alive:  # the procedures of a dead client are closed at any time
+            self._client.sim.counters["aborts after a cancellation"] += 1
+            interpreter = Interpreter(self._client, steps, lambda: None, lambda *_: None)
+            self._client.sim.clock.after(0.0, interpreter.start)

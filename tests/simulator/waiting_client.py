@@ -1,0 +1,31 @@
+"""Give the production code that waits what it needs of a client, on a simulated process."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tests.simulator.processes import MANAGER_PID, ClientProcess
+from tests.simulator.transactions.interpreter import DEFAULT_TIMEOUT_S
+from zkv.client.collections.calls import CollectionCalls
+from zkv.client.recipes.waits import WaitOperations
+from zkv.core import features
+from zkv.values import TYPED
+
+
+class WaitingOwner(WaitOperations, CollectionCalls):
+    """A client whose plans the simulator runs. Unless it `shares_waits`, it acts as on a cluster that runs zkv 0.2."""
+
+    namespace: str | None = None
+    manager = MANAGER_PID
+    timeout_s = DEFAULT_TIMEOUT_S
+    _codec: Any = TYPED
+
+    def __init__(self, process: ClientProcess, *, shares_waits: bool) -> None:
+        self.process = process
+        self.may_share_waits = shares_waits
+
+    def _knows_feature(self, name: str) -> bool:
+        return self.process.core.state.gate.has(name)
+
+    def _shares_waits(self) -> bool:
+        return self.may_share_waits and self.process.core.state.gate.has(features.SHARED_WAITS)
