@@ -31,4 +31,4 @@ def test_annotated_program_can_be_imported_and_is_checked_by_mypy():
 def test_importing_zkv_imports_none_of_its_packages():
     code = "import sys, zkv; print(*sorted(name for name in sys.modules if name.startswith(('zkv', 'zmq'))))"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
-    assert done.stdout.split() == ["zkv", "zkv._moved", "zkv._release"]
+    assert done.stdout.split() == ["zkv", "zkv._release"]

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import random
 from collections import defaultdict, deque
-from collections.abc import Iterable
 from typing import Any
 
 from tests.scenario.parts import (
@@ -81,8 +80,6 @@ class Bench:
         self.filled: dict[str, set[str]] = {}
         """For each shard, the learners that its primary has reported as backfilled in the current epoch."""
         self.manager_boot = 7
-        self.features: Iterable[str] = ()
-        """The features that the manager's next WELCOME enables."""
         self.timeless = timeless
         """If true, the manager does not know cluster time."""
         self.stepped_ms = 0.0
@@ -124,7 +121,7 @@ class Bench:
 
     def _welcome(self) -> bytes:
         cluster_ms = 0 if self.timeless else self.cluster_ms
-        settings = self.settings.to_wire() | (features.as_setting(self.features) if self.features else {})
+        settings = self.settings.to_wire() | features.as_setting(features.SUPPORTED)
         body = [settings, "tcp://m:1", "tcp://m:2", self.manager_boot, cluster_ms]
         return wire.encode(wire.WELCOME, CLUSTER, self.manager_boot, 0, 0, body)
 

@@ -4,11 +4,11 @@ import json
 
 import pytest
 from click.testing import CliRunner
+from tests.simulator.mutations.old_names import OLD_NAMES
 
 from tests.simulator import __main__ as command
 from tests.simulator.mutations.blind_catalog import MUTATIONS
 from tests.simulator.mutations.catalog import REQUIRED_VARIANT
-from tests.simulator.mutations.old_names import OLD_NAMES
 
 OLD, NEW = "dumps-of-walks-that-thaw", "frozen-scan-returns-current-values"
 

@@ -49,7 +49,6 @@ import click
 
 from tests.simulator.composition import BULK, PARTS
 from tests.simulator.mutations.blind_catalog import MUTATIONS
-from tests.simulator.mutations.old_names import current_name
 from tests.simulator.mutations.search import covering_seeds, search_mutations
 from tests.simulator.required_counters import missing_counters, required_counters
 from tests.simulator.seeds import SeedOutcome, run_seeds, run_with_time_limit
@@ -212,7 +211,7 @@ def _print_mutations(*, as_json: bool) -> None:
 
 def _check_mutations(names: Iterable[str], option: str) -> None:
     for name in names:
-        if current_name(name) not in MUTATIONS:
+        if name not in MUTATIONS:
             raise click.BadParameter(f"unknown mutation {name!r}; --list-mutations shows the names", param_hint=option)
 
 

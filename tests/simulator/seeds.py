@@ -18,7 +18,6 @@ import tests.simulator.mutations.blind_catalog  # noqa: F401  # registers all mu
 from tests.checkers.violations import Violation, kind_of
 from tests.simulator.composition import compose, selected_parts, with_added_parts
 from tests.simulator.mutations.catalog import REQUIRED_VARIANT, mutated
-from tests.simulator.mutations.old_names import current_name
 from tests.simulator.variants import pause_run
 from zkv.runtime.system import die_with
 
@@ -53,7 +52,7 @@ def run_seed(
     the mutation requires. If `parts` is given, the run has exactly those instead.
     """
     if parts is None:
-        variant = variant or REQUIRED_VARIANT.get(current_name(mutation or ""), "")
+        variant = variant or REQUIRED_VARIANT.get(mutation or "", "")
         parts = with_added_parts(seed, variant.split())
     options = f" --parts {','.join(parts)}" if parts else ""
     gc.disable()  # collecting is wasted time: all objects of a run become garbage when it finishes

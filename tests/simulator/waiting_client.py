@@ -8,7 +8,6 @@ from tests.simulator.processes import MANAGER_PID, ClientProcess
 from tests.simulator.transactions.interpreter import DEFAULT_TIMEOUT_S
 from zkv.client.collections.calls import CollectionCalls
 from zkv.client.recipes.waits import WaitOperations
-from zkv.core import features
 from zkv.values import TYPED
 
 
@@ -23,9 +22,3 @@ class WaitingOwner(WaitOperations, CollectionCalls):
     def __init__(self, process: ClientProcess, *, shares_waits: bool) -> None:
         self.process = process
         self.may_share_waits = shares_waits
-
-    def _knows_feature(self, name: str) -> bool:
-        return self.process.core.state.gate.has(name)
-
-    def _shares_waits(self) -> bool:
-        return self.may_share_waits and self.process.core.state.gate.has(features.SHARED_WAITS)

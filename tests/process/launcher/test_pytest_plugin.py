@@ -302,4 +302,4 @@ def test_plugin_import_loads_no_other_zkv_module() -> None:
         check=True,
     )
     loaded = [name for name in done.stdout.split() if name.startswith(("zkv", "zmq", "msgpack", "xxhash"))]
-    assert loaded == ["zkv", "zkv._moved", "zkv._release", "zkv.pytest_plugin"]
+    assert loaded == ["zkv", "zkv._release", "zkv.pytest_plugin"]

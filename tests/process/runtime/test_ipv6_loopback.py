@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.process.support import STEADY
-from zkv.local import LocalCluster
+from zkv import LocalCluster
 
 pytestmark = pytest.mark.process
 

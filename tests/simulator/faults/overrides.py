@@ -11,7 +11,7 @@ from tests.simulator import processes
 from zkv.client.transactions import collection_writes, commit, portions
 from zkv.client.transactions.group_commit import committer
 from zkv.client.transactions.group_commit import groups as commit_groups
-from zkv.core import features, shardmap
+from zkv.core import shardmap
 from zkv.core.client import replica_selection, routing, sending
 from zkv.core.epochs import COUNTER_LIMIT
 from zkv.core.limits import DRAFTS
@@ -79,7 +79,6 @@ def random_limits(rng: random.Random) -> Iterator[None]:
         (ranges, "PAGE_KEYS", copy.choice((1, 2, 1024, 1024))),
         (collection_writes, "DRAFT_FROM_BYTES", copy.choice((1, 1, 250, collection_writes.DRAFT_FROM_BYTES))),
         (drafts, "DRAFTS", copy.choice((1, DRAFTS, DRAFTS))),
-        (features, "HOME_FINISHES", copy.choice(("never enabled", *[features.HOME_FINISHES] * 3))),
         (resolver, "KEPT_RECORDS", copy.choice((0, resolver.KEPT_RECORDS))),
         (
             collection_executor,

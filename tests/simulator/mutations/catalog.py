@@ -16,7 +16,6 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from tests.simulator.faults import random_reconfig
-from tests.simulator.mutations.old_names import current_name
 from tests.simulator.mutations.patch import Patch
 from zkv.core import operations
 from zkv.core.client import failure_outcome
@@ -122,7 +121,7 @@ load_mutation, gateway_mutation, recipe_mutation = map(_for_variant, ("loads", "
 def mutated(name: str) -> Iterator[None]:
     """Apply the named mutation for the duration of a `with` block. Raise KeyError if the name is unknown."""
     patch = Patch()
-    MUTATIONS[current_name(name)](patch)
+    MUTATIONS[name](patch)
     try:
         yield
     finally:

@@ -126,7 +126,7 @@ class ClientWorkload(ABC):
         """Sometimes kill or pause a client before it sends a step, or while the step is in flight."""
         rng = self.rng
         # With nodes of zkv 0.3, which have no namespaces in braces, a client locks and prepares missing watched keys.
-        needs_one_step = is_one_shard(InNamespace.namespace) and not self.actions.has_old_nodes
+        needs_one_step = is_one_shard(InNamespace.namespace)
         if plan.op == operations.PREPARE and needs_one_step and plan is not self.actions.groups.last_step:
             raise Violation("wrong-shard", f"a transaction in {InNamespace.namespace} does not commit in one step")
         if plan.op in operations.STEPS and plan.op != operations.ABORT and self._in_fault_phase():

@@ -15,16 +15,9 @@ class SimCommitter(InNamespace):
     manager = MANAGER_PID
     timeout_s = DEFAULT_TIMEOUT_S
 
-    def __init__(self, client: ClientProcess, *, finishes_itself: bool) -> None:
-        """If it `finishes_itself`, it sends FINISH for its transactions, as zkv 0.2 does."""
+    def __init__(self, client: ClientProcess) -> None:
         self._client = client
         self.shared = SharedState(client.core.state, client.now_ms)
-        if finishes_itself:
-            self.shared.decided.home_finishes = lambda: False
-
-    def ignore_features(self) -> None:
-        """Let its transactions behave as they do while the cluster has a node of zkv 0.3."""
-        self.shared.has_feature = lambda name: False  # type: ignore[method-assign]
 
     def _shared_state(self) -> SharedState:
         return self.shared

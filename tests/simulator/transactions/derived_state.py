@@ -27,7 +27,6 @@ from zkv.core.keys import (
 from zkv.core.node.entries import ABSENT, is_tombstone, spilled_length, surplus_of, unpack_entry
 from zkv.core.node.execution.trimmer import RETRY_MS
 from zkv.core.node.storage.member_ranges import find_ranges
-from zkv.core.node.storage.old_jobs import is_old_job
 from zkv.core.node.storage.ordered_index import KEY_BYTES
 from zkv.core.node.storage.registry import ANCHOR_BYTES
 from zkv.core.protocol.collections import (
@@ -74,7 +73,6 @@ def check_derived_state(process: NodeProcess) -> None:
         _compare(process, f"tombstone size of shard {shard}", store.tombstone_bytes.get(shard, 0), tombstone_bytes)
         script_bytes = sum(store.size_of_entry(key, table[key]) for key in tuples if is_script(key))
         _compare(process, f"script size of shard {shard}", store.script_bytes.get(shard, 0), script_bytes)
-        _compare(process, f"old jobs of shard {shard}", store.old_jobs.get(shard, 0), sum(map(is_old_job, table)))
         _compare(process, f"number of range keys in shard {shard}", len(find_ranges(table)), 0)
         size += _check_registry(process, shard, sorted(filter(is_member, present)))
         if shard in process.core.primary.active:  # a learner may lack some members

@@ -151,8 +151,6 @@ class Actions:
         self.ttls_ms = rng.choice(((0, 30, 100, 400), (20, 50, 150))) if expires else (0,)
         self.padding = " " * (300 if sim.settings.overflow == "disk" else 1)
         """Precedes each token, so that values are spilled if they can be."""
-        self.has_old_nodes = False
-        """Whether transactions use only what nodes of zkv 0.3 offer."""
         self._numbers = sim.serials["actions"]
         self._list_tokens = 0
         self._committers: dict[str, SimCommitter] = {}
@@ -238,9 +236,7 @@ class Actions:
     def committer_of(self, client: ClientProcess) -> SimCommitter:
         """Return what the transactions of a client share. Every third client finishes them itself."""
         if client.pid not in self._committers:
-            self._committers[client.pid] = SimCommitter(client, finishes_itself=len(self._committers) % 3 == 2)
-            if self.has_old_nodes:
-                self._committers[client.pid].ignore_features()
+            self._committers[client.pid] = SimCommitter(client)
         return self._committers[client.pid]
 
     def has_commit_group(self, client: ClientProcess) -> bool:

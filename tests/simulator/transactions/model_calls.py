@@ -55,9 +55,6 @@ class _Client(InNamespace, KeyOperations, CollectionCalls):
 class _SharingClient(_Client):
     """A client that knows that the cluster serves shared waits."""
 
-    def _shares_waits(self) -> bool:
-        return True
-
 
 CLIENT: Final = _Client()
 SHARING_CLIENT: Final = _SharingClient()

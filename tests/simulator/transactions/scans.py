@@ -42,9 +42,6 @@ class _Client(InNamespace, ScanOperations):
     timeout_s = DEFAULT_TIMEOUT_S
     _codec = TYPED
 
-    def __init__(self) -> None:
-        self._may_have_old_nodes = lambda: False
-
 
 _CLIENT: Final = _Client()
 

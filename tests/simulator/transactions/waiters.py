@@ -80,7 +80,6 @@ class _Queue(QueueOperations):
     def __init__(self, owner: Any, key: bytes, hide_s: float = NEVER_S, tries: int | None = None) -> None:
         super().__init__(owner, key.decode(), hide_s, tries)
         self._keys.collection = key  # type: ignore[assignment]
-        self._legacy.migration.progress.assume_no_jobs(until_s=inf)
 
 
 class Case:

@@ -32,8 +32,6 @@ MOVE_RATE: Final = 0.25
 EXERCISE_ROUNDS: Final = 8
 EXERCISE_MS: Final = 2000.0
 """Limits on the actions that begin after healing."""
-OLD_NODES_SHARE: Final = 0.25
-"""The fraction of runs whose clients behave as they do with nodes of zkv 0.3, which cannot check a position."""
 
 
 class WatchedReads:
@@ -44,7 +42,6 @@ class WatchedReads:
         self._rng = actions.rng
         self._counters = actions.sim.counters
         self._flags = [b"flag%d" % number for number in range(actions.size + 1)]
-        actions.has_old_nodes = self._rng.random() < OLD_NODES_SHARE
         reads: list[Action] = [partial(self._read_in_commit, keys=keys) for keys in (self._flags, actions.accounts)]
         reads += [self._read_in_turn, *actions.reading_transactions]
         self.all: list[Action] = [partial(self._without_locks, read) for read in reads]

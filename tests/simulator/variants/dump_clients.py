@@ -131,7 +131,7 @@ class SimulatedDump(SimulatedCommand):
         """The shards whose pages are being fetched."""
         self._cut_ms = sim.clock.now_ms
         """When the last HOLD began. Every snapshot is from a later time."""
-        self.names_rounds = rng.random() < 0.8
+        self.names_rounds = True
         """If not, the nodes treat the dump as one of zkv 0.4, and it treats them as nodes of that release."""
         self._last: dict[int, tuple[float, int]] = {}
         """Shard -> (true time, highest cluster time of any node) when its last page arrived."""
