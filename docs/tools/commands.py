@@ -14,7 +14,6 @@ from typing import Final, NamedTuple
 import click
 
 from docs.tools import markup
-from zkv.cli.common.spelling import PROGRAM, as_typed, examples_as_typed
 from zkv.cli.common.times import TIME_HELP, Time
 from zkv.cli.main import main as zkv
 from zkv.core.settings import format_number
@@ -55,28 +54,20 @@ class Row(NamedTuple):
 
 def to_markdown() -> str:
     """Return the text of the page."""
-    with spelled_as_zkv():
-        common = {flag: row for flag, row in _options(_subcommands(zkv)["get"]).items() if flag in COMMON_FLAGS}
-        parts = [HEAD, "## Common options", "Many commands take these options.", _table(list(common.values()))]
-        names: dict[click.Command, str] = {}
-        commands = all_commands()
-        for name, command in commands:
-            names.setdefault(command, name)
-        for name, command in commands:
-            level = max(2, len(name.split()))
-            parts.append(f"{'#' * level} {name}")
-            if names[command] == name:
-                parts += _command(name, command, common, names)
-            else:
-                parts.append(f"This is another name for {_link(names[command])}.")
-        return markup.page(parts)
-
-
-def spelled_as_zkv() -> click.Context:
-    """Return a context in which `as_typed` spells `zkv-admin dump` as `zkv admin dump`."""
-    ctx = click.Context(zkv)
-    ctx.meta[PROGRAM] = "zkv"
-    return ctx
+    common = {flag: row for flag, row in _options(_subcommands(zkv)["get"]).items() if flag in COMMON_FLAGS}
+    parts = [HEAD, "## Common options", "Many commands take these options.", _table(list(common.values()))]
+    names: dict[click.Command, str] = {}
+    commands = all_commands()
+    for name, command in commands:
+        names.setdefault(command, name)
+    for name, command in commands:
+        level = max(2, len(name.split()))
+        parts.append(f"{'#' * level} {name}")
+        if names[command] == name:
+            parts += _command(name, command, common, names)
+        else:
+            parts.append(f"This is another name for {_link(names[command])}.")
+    return markup.page(parts)
 
 
 def all_commands() -> list[tuple[str, click.Command]]:
@@ -106,7 +97,7 @@ def _link(name: str) -> str:
 
 def _help(command: click.Command) -> str:
     """Return the help text, without the marks by which click keeps lines apart."""
-    return examples_as_typed(re.sub(r"(?m)^ *\x08\n", "", inspect.cleandoc(command.help or "")))
+    return re.sub(r"(?m)^ *\x08\n", "", inspect.cleandoc(command.help or ""))
 
 
 def _command(name: str, command: click.Command, common: dict[str, Row], names: dict[click.Command, str]) -> list[str]:
@@ -121,7 +112,7 @@ def _command(name: str, command: click.Command, common: dict[str, Row], names: d
         for subcommand in _subcommands(command).values()
     ]
     parts.append(markup.table(("Command", "Purpose"), summaries))
-    return parts + markup.blocks(examples_as_typed(command.epilog or ""))
+    return parts + markup.blocks(command.epilog or "")
 
 
 def _usage(name: str, command: click.Command) -> str:
@@ -147,7 +138,7 @@ def _options(command: click.Command) -> dict[str, Row]:
 
 def _row(option: click.Option) -> Row:
     """Describe an option. Its help may end with notes such as `[env var: NAME; default: TEXT]`."""
-    text, _, notes = as_typed(option.help or "").partition("  [")
+    text, _, notes = option.help or "".partition("  [")
     noted = dict(re.findall(r"(default|env var): (.*?)(?:; (?=default: )|\](?:  \[|$))", notes))
     assert noted or not notes, f"the help of {option.opts[0]} ends with an unknown note: {notes}"
     sentences = [markup.inline(text), _values(option)]

@@ -5,9 +5,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from docs.tools import commands, markup
+from docs.tools import markup
 from zkv.cli.common import options
-from zkv.cli.common.spelling import as_typed
 from zkv.core import limits
 from zkv.core.settings import (
     CONSTRAINTS,
@@ -97,8 +96,7 @@ def _table(cls: type) -> str:
         if setting.name not in FOR_THE_LAUNCHER:
             name = setting.name if cls is ClusterSettings else None
             spellings = "<br>".join(f"`{word}`" for word in (setting.flag, setting.env, name) if word)
-            with commands.spelled_as_zkv():
-                meaning = markup.inline(as_typed(setting.help))
+            meaning = markup.inline(setting.help)
             rows.append((spellings, _default(setting), _range(setting), meaning))
     spelled = "Flag, variable and name" if cls is ClusterSettings else "Flag and variable"
     return markup.table((spelled, "Default", "Range", "Meaning"), rows)

@@ -117,10 +117,9 @@ def test_every_adapter_that_the_manual_names_is_described():
 
 
 def test_command_reference_has_every_word_of_the_help_texts():
-    with commands.spelled_as_zkv():
-        for name, command in commands.all_commands():
-            for text in (command.help, command.epilog):
-                assert not missing_paragraphs(commands.examples_as_typed(text or ""), "commands.md"), name
+    for name, command in commands.all_commands():
+        for text in (command.help, command.epilog):
+            assert not missing_paragraphs(text or "", "commands.md"), name
 
 
 def test_settings_page_has_all_settings_and_exit_statuses():

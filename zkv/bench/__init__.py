@@ -1,4 +1,4 @@
-"""Load generation and measurement, for `zkv-bench` and for experiments.
+"""Load generation and measurement, for `zkv bench` and for experiments.
 
 - `clients`: runs a load in several client processes.
 - `workload`: the keys, values and mix of operations.

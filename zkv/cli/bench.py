@@ -1,4 +1,4 @@
-"""`zkv-bench`: measure the throughput and latency of a running cluster.
+"""`zkv bench`: measure the throughput and latency of a running cluster.
 
 This module has the options, the progress display and the result table. The load generator is in `zkv.bench`.
 """
@@ -37,8 +37,8 @@ KEYS_LIMIT: Final = 10_000_000
 BRIEF = """\
 Measure the throughput and latency of a running cluster.
 
-  zkv-bench --mode batch --clients 2    measure throughput
-  zkv-bench --rate 2000 --clients 4     measure latency at a fixed rate
+  zkv bench --mode batch --clients 2    measure throughput
+  zkv bench --rate 2000 --clients 4     measure latency at a fixed rate
 
 Common options:
   --clients N          Number of client processes.  [default: 1]
@@ -56,14 +56,14 @@ Common options:
 EPILOG = """\
 Examples:
 
-  zkv-bench                                      10 s, one client, one operation at a time, 50 % reads
-  zkv-bench --mode batch --clients 2             throughput with 1024 operations per call
-  zkv-bench --mode asyncio --batch 64            64 single-operation calls in flight
-  zkv-bench --rate 2000 --clients 4              latency at 2000 operations per second
-  zkv-bench --reads 95 --zipf 1.0 --read any     mostly reads of a few hot keys, from any replica
-  zkv-bench --operations 200000 --mode pipeline --value-bytes 1000
-  zkv-bench --json | jq '.kinds.get.p99_ms'
-  ZKV_MANAGER=tcp://10.0.0.1:5550 zkv-bench
+  zkv bench                                      10 s, one client, one operation at a time, 50 % reads
+  zkv bench --mode batch --clients 2             throughput with 1024 operations per call
+  zkv bench --mode asyncio --batch 64            64 single-operation calls in flight
+  zkv bench --rate 2000 --clients 4              latency at 2000 operations per second
+  zkv bench --reads 95 --zipf 1.0 --read any     mostly reads of a few hot keys, from any replica
+  zkv bench --operations 200000 --mode pipeline --value-bytes 1000
+  zkv bench --json | jq '.kinds.get.p99_ms'
+  ZKV_MANAGER=tcp://10.0.0.1:5550 zkv bench
 
 The keys are written before the measurement and deleted afterwards, unless --keep is given. They all start with
 --prefix; other keys in the cluster are not touched.

@@ -33,30 +33,30 @@ from zkv.text.tuple_keys import key_to_json
 EPILOG = """\
 Examples:
 
-  zkv-client put key1 value1                     OK, server1
-  zkv-client get key1                            key1, value1, server1
-  zkv-client --put key1 --val value1             another spelling of put; it takes the same options
-  zkv-client --get key1                          another spelling of get
-  zkv-client get key1 --json                     {"key": "key1", "found": true, "value": "value1", ...}
-  zkv-client get key1 --raw                      print only the value, for scripts
-  zkv-client put photo - < photo.png             read the value from standard input
-  zkv-client mput a=1 b=2                        store several keys
-  zkv-client put visits 5 --type int             values are strings unless --type is given
-  zkv-client incr visits                         visits, 6
-  zkv-client put leader host1 --if-absent        exit status 5 if the key exists
-  zkv-client put session:7 ada --ttl 60          expire the key after a minute
-  zkv-client hash put user:1 name Ada            change one item; also deque, set, sorted-set and stream
-  zkv-client count user:                         count the keys that start with user:
-  zkv-client scan user:                          print those keys and their values
-  zkv-client range events:ada --limit 20         print the tuple keys of a partition in order
-  zkv-client watch user:                         print changes to those keys as they happen
-  zkv-client lock nightly -- make report         run a command under a cluster-wide lock
-  zkv-client queue                               list the work queues and their counts
-  zkv-client --namespace shop keys               list the keys of one namespace
-  ZKV_MANAGER=zkv://10.0.0.1:5550/shop zkv-client get key1
+  zkv put key1 value1                            OK, server1
+  zkv get key1                                   key1, value1, server1
+  zkv --put key1 --val value1                    another spelling of put; it takes the same options
+  zkv --get key1                                 another spelling of get
+  zkv get key1 --json                            {"key": "key1", "found": true, "value": "value1", ...}
+  zkv get key1 --raw                             print only the value, for scripts
+  zkv put photo - < photo.png                    read the value from standard input
+  zkv mput a=1 b=2                               store several keys
+  zkv put visits 5 --type int                    values are strings unless --type is given
+  zkv incr visits                                visits, 6
+  zkv put leader host1 --if-absent               exit status 5 if the key exists
+  zkv put session:7 ada --ttl 60                 expire the key after a minute
+  zkv hash put user:1 name Ada                   change one item; also deque, set, sorted-set and stream
+  zkv count user:                                count the keys that start with user:
+  zkv scan user:                                 print those keys and their values
+  zkv range events:ada --limit 20                print the tuple keys of a partition in order
+  zkv watch user:                                print changes to those keys as they happen
+  zkv lock nightly -- make report                run a command under a cluster-wide lock
+  zkv queue                                      list the work queues and their counts
+  zkv --namespace shop keys                      list the keys of one namespace
+  ZKV_MANAGER=zkv://10.0.0.1:5550/shop zkv get key1
 
 The output names the server that replied. Each key takes one line: line breaks and other control characters are
-escaped, except by --raw into a pipe or file. Run `zkv-client COMMAND --help` for more examples.
+escaped, except by --raw into a pipe or file. Run `zkv COMMAND --help` for more examples.
 
 Exit status: 0 success; 1 the key does not exist; 2 usage error; 3 no manager, no server for the key, or no room
 on the server or in the quota of the namespace; 4 timed out (a write may or may not have been applied); 5 the
@@ -116,9 +116,9 @@ def main(ctx: click.Context, /, **options: Any) -> None:
 
 
 @operation("""\
-  zkv-client wait ready:1 ready:2 && echo both exist
-  zkv-client wait config --timeout 60            exit status 4 if the key does not appear in time
-  zkv-client wait config --timeout inf
+  zkv wait ready:1 ready:2 && echo both exist
+  zkv wait config --timeout 60                   exit status 4 if the key does not appear in time
+  zkv wait config --timeout inf
 """)
 @click.argument("keys", nargs=-1, required=True, metavar="KEY...")
 @tuple_option
@@ -133,14 +133,14 @@ def wait(ctx: click.Context, /, keys: tuple[str, ...], **options: Any) -> None:
 
 
 @operation("""\
-  zkv-client lock nightly -- make report         wait for the lock for up to --timeout
-  zkv-client lock nightly --wait 0 -- make report
+  zkv lock nightly -- make report                wait for the lock for up to --timeout
+  zkv lock nightly --wait 0 -- make report
                                                  exit status 75 if the lock is held
-  zkv-client lock import --ttl 30 --wait inf -- sh -c 'psql -v token=$ZKV_LOCK_TOKEN -f import.sql'
+  zkv lock import --ttl 30 --wait inf -- sh -c 'psql -v token=$ZKV_LOCK_TOKEN -f import.sql'
 
 The lock is renewed while COMMAND runs. It is lost if no renewal succeeds for --ttl seconds, for example because
 this machine was suspended or the cluster was unreachable. COMMAND then receives SIGTERM, but it may keep running
-briefly after another client has acquired the lock, or for longer if zkv-client was killed. ZKV_LOCK_TOKEN is a
+briefly after another client has acquired the lock, or for longer if zkv was killed. ZKV_LOCK_TOKEN is a
 fencing token that increases with each holder: a resource that COMMAND changes should reject tokens lower than the
 highest it has seen. A --ttl below two seconds may expire during a failover. If a namespace is in use, COMMAND
 receives a ZKV_MANAGER that names the same cluster and namespace.

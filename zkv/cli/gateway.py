@@ -1,4 +1,4 @@
-"""`zkv-gateway`: serve a cluster's data to Redis clients."""
+"""`zkv gateway`: serve a cluster's data to Redis clients."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ if TYPE_CHECKING:
 EPILOG = """\
 Examples:
 
-  zkv-gateway                              serve this machine's cluster at redis://127.0.0.1:6379
-  zkv-gateway --bind 127.0.0.1:0           take a free port, and print its URL
-  zkv-gateway --manager tcp://m1:5550 --bind 0.0.0.0:6379 --tls-cert cert.pem --tls-key key.pem
+  zkv gateway                              serve this machine's cluster at redis://127.0.0.1:6379
+  zkv gateway --bind 127.0.0.1:0           take a free port, and print its URL
+  zkv gateway --manager tcp://m1:5550 --bind 0.0.0.0:6379 --tls-cert cert.pem --tls-key key.pem
 
-If the cluster has a secret, the password of a client is the secret of a zkv user, as `zkv-admin secret text`
+If the cluster has a secret, the password of a client is the secret of a zkv user, as `zkv admin secret text`
 prints it. The gateway needs no secret of its own. To listen on an address other than loopback, the gateway needs
 TLS and a cluster with a secret, or else --insecure. Lua scripts need the extra `gateway`.
 

@@ -1,4 +1,4 @@
-"""`zkv-launch`: start and control the processes of a cluster, on this machine or on others."""
+"""`zkv launch`: start and control the processes of a cluster, on this machine or on others."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ from zkv.cli.common.options import (
     yes_option,
 )
 from zkv.cli.common.output import echo
-from zkv.cli.common.spelling import as_typed
 from zkv.cli.common.times import Time
 from zkv.errors import LaunchError, NoAnswer, ZkvError
 from zkv.launcher.spec import MANAGER
@@ -45,15 +44,15 @@ _STOP_TIMEOUT_S: Final = 60.0
 EPILOG = """\
 Examples:
 
-  zkv-launch start --nodes 5 --rep 3             run a cluster in this terminal, until Ctrl-C
-  zkv-launch start --nodes 5 --rep 3 --detach    run it in the background, until zkv-launch stop
-  zkv-launch start --on ssh:hosts --detach       run it on the hosts listed in a file
-  zkv-launch status                              list the processes
-  zkv-launch kill server3                        send SIGKILL to a node, to test failover
-  zkv-launch kill server1 server2 --after 2.5    kill two nodes simultaneously, in 2.5 seconds
-  zkv-launch add --wait                          add a node and wait for the rebalance
-  zkv-admin drain server3                        remove a node
-  zkv-launch start --run-dir /tmp/two --port 0   start a second cluster
+  zkv start --nodes 5 --rep 3                    run a cluster in this terminal, until Ctrl-C
+  zkv start --nodes 5 --rep 3 --detach           run it in the background, until zkv stop
+  zkv start --on ssh:hosts --detach              run it on the hosts listed in a file
+  zkv launch status                              list the processes
+  zkv launch kill server3                        send SIGKILL to a node, to test failover
+  zkv launch kill server1 server2 --after 2.5    kill two nodes simultaneously, in 2.5 seconds
+  zkv launch add --wait                          add a node and wait for the rebalance
+  zkv admin drain server3                        remove a node
+  zkv start --run-dir /tmp/two --port 0          start a second cluster
 
 Each cluster has a run directory that holds cluster.json and the logs (manager.log, server1.log, ..., launcher.log).
 --run-dir selects the cluster, and defaults to ~/.zkv/default. ZKV_RUN_DIR selects it for all zkv commands, and for
@@ -79,7 +78,7 @@ class _StartByDefault(CommandGroup):
 def main() -> None:
     """Start, inspect, scale and stop the processes of a cluster, on this machine or on others.
 
-    Options without a command, as in `zkv-launch --nodes 5 --rep 3`, mean `start`.
+    Options without a command, as in `zkv launch --nodes 5 --rep 3`, mean `start`.
     """
 
 
@@ -92,8 +91,8 @@ main.add_command(env)
     epilog="""\
 Examples:
 
-  zkv-launch status
-  zkv-launch status --json | jq -r '.nodes[] | select(.up) | .pid'
+  zkv launch status
+  zkv launch status --json | jq -r '.nodes[] | select(.up) | .pid'
 """
 )
 @click.option("--json", "json_", is_flag=True, help="Print JSON.")
@@ -104,7 +103,7 @@ def status(json_: bool, run_dir: Path | None) -> None:
     States: up; dead; respawning (dead and about to be replaced); left (drained, or stopped with SIGTERM). On other
     machines also: waiting (for a machine); unreachable (may still be running).
 
-    For the cluster's health and shards, use `zkv-admin status`.
+    For the cluster's health and shards, use `zkv status`.
     """
     reply = call_launcher(run_dir, do="status")
     if json_:
@@ -118,14 +117,14 @@ def status(json_: bool, run_dir: Path | None) -> None:
 @main.command(
     epilog="""\
 New nodes are named with the next free numbers. They join the cluster and receive their share of the shards while it
-keeps serving; with --shard-map, they receive the shards that the file assigns. `zkv-admin drain` removes a node.
+keeps serving; with --shard-map, they receive the shards that the file assigns. `zkv admin drain` removes a node.
 
 Examples:
 
-  zkv-launch add                         add one node, without waiting for the rebalance
-  zkv-launch add 3 --wait                add three, and wait until each has its share
-  zkv-launch add --zone rack4 --weight 2
-  zkv-launch add --memory-limit 2GiB     add a node with its own memory limit
+  zkv launch add                         add one node, without waiting for the rebalance
+  zkv launch add 3 --wait                add three, and wait until each has its share
+  zkv launch add --zone rack4 --weight 2
+  zkv launch add --memory-limit 2GiB     add a node with its own memory limit
 """
 )
 @click.argument("count", type=click.IntRange(min=1), required=False, metavar="[N]")
@@ -178,7 +177,7 @@ def add(
     if resolve_run_dir(run_dir).read().get("on"):
         request["timeout_s"] = _QUEUE_TIMEOUT_S
         if not json_:
-            echo(as_typed("requesting machines; the request continues after Ctrl-C, and `zkv launch status` shows it"))
+            echo("requesting machines; the request continues after Ctrl-C, and `zkv launch status` shows it")
     try:
         nodes = call_launcher(run_dir, do="add", count=count or count_ or 1, **request)["nodes"]
     except CommandFailure as error:
@@ -270,7 +269,7 @@ def stop(yes: bool, run_dir: Path | None) -> None:
         echo(f"Warning: killed because they did not exit in time: {', '.join(outcome['killed'])}", err=True)
     for file, why in outcome.get("unsaved", {}).items():
         echo(f"Warning: {file} could not be written ({why}): the next start may lack recent changes", err=True)
-    start = as_typed("zkv start") + (f" --on {shlex.quote(on)}" if on else "")
+    start = "zkv start" + (f" --on {shlex.quote(on)}" if on else "")
     if on and run_dir is not None:
         start += f" --run-dir {shlex.quote(str(run_dir))}"
     if unreached:
@@ -317,10 +316,10 @@ def restart(what: str, run_dir: Path | None) -> None:
     epilog="""\
 Examples:
 
-  zkv-launch kill server3                        crash a node
-  zkv-launch kill server1 server2 --after 2.5    crash two nodes simultaneously, in 2.5 seconds
-  zkv-launch kill server4 --signal STOP          pause a node; --signal CONT resumes it
-  zkv-launch kill manager                        crash the manager, which the launcher restarts
+  zkv launch kill server3                        crash a node
+  zkv launch kill server1 server2 --after 2.5    crash two nodes simultaneously, in 2.5 seconds
+  zkv launch kill server4 --signal STOP          pause a node; --signal CONT resumes it
+  zkv launch kill manager                        crash the manager, which the launcher restarts
 """
 )
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")

@@ -15,7 +15,6 @@ from zkv import __version__
 from zkv._startup import quick_imports
 from zkv.cli.common.options import CONTEXT, CommandGroup
 from zkv.cli.common.output import echo
-from zkv.cli.common.spelling import PROGRAM, SHORTCUTS
 
 EPILOG = """\
 Examples:
@@ -48,6 +47,9 @@ _PROGRAMS: Final = {
 }
 """Each is the `main` of the module of that name. The summaries are here so that --help need not import them."""
 
+_SHORTCUTS: Final = {"start": "launch", "stop": "launch", "status": "admin"}
+"""The commands that `zkv` has at the top level besides those of `zkv client`, and their programs."""
+
 _WORDS_OF_OPTION: Final = {"--manager": 2, "--namespace": 2, "--secret": 2, "--timeout": 2, "--json": 1}
 """The options that may precede the subcommand, and how many arguments each occupies."""
 
@@ -73,13 +75,12 @@ class _AllCommands(CommandGroup):
             return _program(cmd_name)
         if cmd_name in self.commands:
             return self.commands[cmd_name]
-        group = _program(SHORTCUTS.get(cmd_name, "client"))
+        group = _program(_SHORTCUTS.get(cmd_name, "client"))
         assert isinstance(group, click.Group)
         return group.get_command(ctx, cmd_name)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Move leading options behind the name of the subcommand, which then validates them as its own."""
-        ctx.meta[PROGRAM] = ctx.info_name
         if any(word.partition("=")[0] in ("--put", "--val", "--get") for word in args):
             from zkv.cli.commands.client.flag_forms import as_command  # imported late: most commands do not need it
 

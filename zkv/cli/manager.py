@@ -1,4 +1,4 @@
-"""`zkv-manager`: run the manager of a cluster until SIGTERM."""
+"""`zkv manager`: run the manager of a cluster until SIGTERM."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from zkv.core.settings import ClusterSettings, ManagerConfig
 
 BRIEF = """\
 Run the manager, which assigns shards to nodes. To start a complete cluster
-with one command, use `zkv-launch start`.
+with one command, use `zkv start`.
 
-  zkv-manager --state-dir state --nodes 5 --replicas 3
+  zkv manager --state-dir state --nodes 5 --replicas 3
 
 Common options:
   --state-dir DIR      Directory for the manager's state.
@@ -37,20 +37,20 @@ Common options:
 EPILOG = """\
 Examples:
 
-  zkv-manager --state-dir state --nodes 5 --replicas 3
+  zkv manager --state-dir state --nodes 5 --replicas 3
       Run a manager with durable state on tcp://127.0.0.1:5550, for five nodes and three replicas.
-  zkv-manager --state-dir state --bind tcp://0.0.0.0:5550 --secret cluster.secret
+  zkv manager --state-dir state --bind tcp://0.0.0.0:5550 --secret cluster.secret
       Listen on all addresses, for nodes and clients on other machines.
-  zkv-manager --state etcd://e1:2379,e2:2379,e3:2379/shop --bind tcp://0.0.0.0:5550 --secret cluster.secret
+  zkv manager --state etcd://e1:2379,e2:2379,e3:2379/shop --bind tcp://0.0.0.0:5550 --secret cluster.secret
       Run this on several machines: one manager leads, and a standby takes over if it fails. ETCDCTL_USER,
       ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY work as in etcdctl. Some setups need the extra zkv[etcd]:
       see docs/operating/managers.md.
-  zkv-manager --in-memory --nodes 1 --replicas 1 --bind tcp://127.0.0.1:0
+  zkv manager --in-memory --nodes 1 --replicas 1 --bind tcp://127.0.0.1:0
       Run a temporary manager on a free port, which the log shows.
 
 When restarted with the same --state-dir, the manager resumes the stored cluster with its stored settings, and warns
 about each given setting that differs. To start a complete local cluster with one command, use
-`zkv-launch start --nodes 5 --rep 3`.
+`zkv start --nodes 5 --rep 3`.
 
 Exit status: 0 after SIGTERM or SIGINT; 2 if a setting is invalid, the port is in use, another manager holds the
 state directory, or the cluster is run by managers with another NAME in the same etcd.

@@ -1,4 +1,4 @@
-"""`zkv-node`: run one storage node until SIGTERM."""
+"""`zkv node`: run one storage node until SIGTERM."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from zkv.core.settings import NodeConfig
 BRIEF = """\
 Run one storage node, which joins the cluster of a manager.
 
-  zkv-node --name server1 --data-dir data1
+  zkv node --name server1 --data-dir data1
 
 Common options:
   --name NAME           Name of the node, unique in the cluster.  [required]
@@ -43,14 +43,14 @@ Common options:
 EPILOG = """\
 Examples:
 
-  zkv-node --name server1
+  zkv node --name server1
       Join the manager at tcp://127.0.0.1:5550, and listen on a free port.
-  zkv-node --name server2 --manager tcp://10.0.0.1:5550 --secret cluster.secret --zone rack2
+  zkv node --name server2 --manager tcp://10.0.0.1:5550 --secret cluster.secret --zone rack2
       Join from another machine, and listen on the address from which it reaches the manager. The replicas of a
       shard are placed in different zones.
-  zkv-node --name server2 --manager tcp://10.0.0.1:5550 --bind tcp://0.0.0.0:5560 --advertise tcp://10.0.0.2:7000
+  zkv node --name server2 --manager tcp://10.0.0.1:5550 --bind tcp://0.0.0.0:5560 --advertise tcp://10.0.0.2:7000
       Run in a container whose port 5560 is published as port 7000 of its host (with ZKV_SECRET_FILE set).
-  zkv-node --name server3 --memory-limit 4GiB
+  zkv node --name server3 --memory-limit 4GiB
       Override the cluster's memory limit for this node.
 
 By default, a node keeps its data in memory only and starts empty, as a new member. With --data-dir it also writes

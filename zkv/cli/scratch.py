@@ -15,7 +15,6 @@ import click
 from zkv.cli.commands.start import start
 from zkv.cli.common.options import CONTEXT, EXIT_USAGE, Command, CommandFailure, was_given
 from zkv.cli.common.output import echo
-from zkv.cli.common.spelling import as_typed
 from zkv.cli.common.unused_settings import describe_unknown_variables
 from zkv.text.render import counted
 
@@ -177,7 +176,7 @@ def _greeting(directory: ScratchDirectory, status: dict[str, Any]) -> str:
     if status:
         lines = [f"A scratch cluster of {_describe_size(directory.run_dir, status)} is ready."]
     else:
-        lines = [as_typed("In this shell, `zkv start` starts a scratch cluster.")]
+        lines = ["In this shell, `zkv start` starts a scratch cluster."]
     lines += [f"{label}: {status[name]['address']}" for name, label in _LABELS.items() if name in status]
     lines.append(f"This shell is in {directory.path}. Type exit to delete that directory and the cluster.")
     return "\n".join(lines)

@@ -1,4 +1,4 @@
-"""`zkv-web`: serve a live page and Prometheus metrics for a cluster."""
+"""`zkv web`: serve a live page and Prometheus metrics for a cluster."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ from zkv.runtime.transport.keepalive import keep_alive
 EPILOG = """\
 Examples:
 
-  zkv-web                                  show this machine's cluster at http://127.0.0.1:8550
-  zkv-web --allow-faults                   add buttons that kill and pause nodes
-  zkv-web --manager tcp://m1:5550 --secret cluster.secret --host 0.0.0.0
+  zkv web                                  show this machine's cluster at http://127.0.0.1:8550
+  zkv web --allow-faults                   add buttons that kill and pause nodes
+  zkv web --manager tcp://m1:5550 --secret cluster.secret --host 0.0.0.0
 
 If the cluster has a secret, the page requires the token in the printed URL; /metrics needs it only to name
 keys. The server uses plain HTTP. On an untrusted network, use `ssh -L 8550:localhost:8550` or a TLS proxy.

@@ -402,7 +402,7 @@ class NodeConfig:
     name: str = setting("Name of the node, unique in the cluster, for example server1.", env="ZKV_NODE_NAME")
     manager: str = setting(
         (
-            "Manager endpoint, or several separated by commas. If not given, `zkv-node` finds it like the other "
+            "Manager endpoint, or several separated by commas. If not given, `zkv node` finds it like the other "
             "commands (see docs/guide/commands.md)."
         ),
         DEFAULT_MANAGER,

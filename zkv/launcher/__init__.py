@@ -1,4 +1,4 @@
-"""The launcher, which starts and supervises the processes of a cluster for `zkv-launch` and `LocalCluster`.
+"""The launcher, which starts and supervises the processes of a cluster for `zkv launch` and `LocalCluster`.
 
 spec               what to start: `ClusterSpec`
 supervisor         the life cycle that all launchers share: start, monitor, stop
@@ -13,7 +13,7 @@ cluster_files      keeps the locks and files of a running launcher up to date
 resize             completes a start with other numbers of nodes or replicas
 autoscale          follows the manager's scaling advice
 partitions         simulates network partitions
-services           runs `zkv-web`, `zkv-gateway` and automatic backups with the cluster
+services           runs `zkv web`, `zkv gateway` and automatic backups with the cluster
 cluster_services   starts those of the services that a spec asks for
 processes          starts, signals and reaps child processes
 log_printer        prints the logs of all processes, for --print-logs

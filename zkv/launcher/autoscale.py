@@ -1,4 +1,4 @@
-"""Adds and drains nodes on the manager's advice, for `zkv-launch start --autoscale MIN:MAX`.
+"""Adds and drains nodes on the manager's advice, for `zkv start --autoscale MIN:MAX`.
 
 Three things prevent oscillation. The manager advises no change while the load is between its thresholds
 (`zkv.core.manager.admin.scaling_advice`). Advice is followed only after it has persisted for a hold time. Each change

@@ -1,4 +1,4 @@
-"""Runs a launcher as a child process, for `zkv-launch start --detach` and `LocalCluster`.
+"""Runs a launcher as a child process, for `zkv start --detach` and `LocalCluster`.
 
 The child reads its spec from the first line of its standard input. It replies with one line of JSON on its standard
 output, once every shard is served or the start has failed. A launcher that is bound to its parent exits when its
@@ -44,7 +44,7 @@ class DetachedLauncher:
 
     process: subprocess.Popen[bytes]
     status: dict[str, Any]
-    """The status after the start, as `zkv-launch status --json` prints it."""
+    """The status after the start, as `zkv launch status --json` prints it."""
 
     def close_pipes(self) -> None:
         """Close the pipes to the launcher. This makes it exit if it is bound to its parent."""

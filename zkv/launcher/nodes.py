@@ -88,7 +88,7 @@ class Nodes:
         return [node.child for node in self._nodes.values()]
 
     def rows(self) -> list[dict[str, Any]]:
-        """Return the nodes as `zkv-launch status --json` prints them."""
+        """Return the nodes as `zkv launch status --json` prints them."""
         return [
             {
                 "name": name,

@@ -1,7 +1,7 @@
-"""Runs `zkv-web`, `zkv-gateway` and `zkv-admin backup` with a cluster, and restarts them when they exit.
+"""Runs `zkv web`, `zkv gateway` and `zkv admin backup` with a cluster, and restarts them when they exit.
 
 The launcher owns the listening sockets, so their addresses accept connections immediately and during restarts.
-`zkv-web` and `zkv-gateway` use the functions here too, so that they print the same URLs as the launcher.
+`zkv web` and `zkv gateway` use the functions here too, so that they print the same URLs as the launcher.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def reserve_for_gateway(spec: ClusterSpec) -> tuple[socket.socket, str]:
 
 
 def describe_web(spec: ClusterSpec, manager: str, host: str, port: int) -> tuple[str, Sequence[str]]:
-    """Return the URL and the flags of `zkv-web`. Raises SettingError if the secret is unreadable."""
+    """Return the URL and the flags of `zkv web`. Raises SettingError if the secret is unreadable."""
     flags = [f"--manager={manager}", f"--secret={spec.secret_file}", *(spec.web or ())]
     if spec.is_exposed:
         flags.append(f"--host={host}")
@@ -86,7 +86,7 @@ def describe_web(spec: ClusterSpec, manager: str, host: str, port: int) -> tuple
 
 
 def describe_gateway(spec: ClusterSpec, manager: str, host: str, port: int) -> tuple[str, Sequence[str]]:
-    """Return the URL and the flags of `zkv-gateway`."""
+    """Return the URL and the flags of `zkv gateway`."""
     url = gateway_url(local_host(host), port)
     flags = [f"--manager={manager}", f"--bind={join_endpoint(host, port).removeprefix('tcp://')}"]
     if spec.is_exposed:
@@ -188,7 +188,7 @@ class ListeningService(Service):
 
 
 class GatewayService(ListeningService):
-    """The process `zkv-gateway` of a cluster. Its status has the namespace, if one was chosen."""
+    """The process `zkv gateway` of a cluster. Its status has the namespace, if one was chosen."""
 
     def __init__(self, namespace: str | None, *arguments: Any, **context: Any) -> None:
         self._namespace = namespace
@@ -202,7 +202,7 @@ class GatewayService(ListeningService):
 
 
 class BackupService(Service):
-    """The process `zkv-admin backup` of a cluster, which finds the managers through the run directory."""
+    """The process `zkv admin backup` of a cluster, which finds the managers through the run directory."""
 
     def __init__(self, schedule: BackupSchedule, secret_file: str, **context: Any) -> None:
         self._schedule = schedule

@@ -81,7 +81,7 @@ class NodeTraits(NamedTuple):
     memory_limit_bytes: int | None = None
 
     def flags(self) -> list[str]:
-        """Return the corresponding flags of `zkv-node`."""
+        """Return the corresponding flags of `zkv node`."""
         limit = [] if self.memory_limit_bytes is None else ["--memory-limit", str(self.memory_limit_bytes)]
         return ["--zone", self.zone, "--weight", str(self.weight), *limit]
 
@@ -169,9 +169,9 @@ class ClusterSpec:
     remote: Remote | None = None
     """If set, the cluster runs on other machines, and `data_dir` holds only the launcher's own files."""
     web: Sequence[str] | None = None
-    """The flags for `zkv-web`; None to run without it."""
+    """The flags for `zkv web`; None to run without it."""
     gateway: bool = False
-    """Whether to run `zkv-gateway`."""
+    """Whether to run `zkv gateway`."""
     gateway_port: int | None = None
     """Its port, or 0 for any free one. None stands for the usual port, if that is free and `port` is not 0."""
     gateway_namespace: str | None = None
@@ -295,7 +295,7 @@ class ClusterSpec:
         return ClusterSettings(nodes=self.nodes, replicas=self.replicas, **rest)
 
     def manager_flags(self) -> list[str]:
-        """Return the flags of `zkv-manager` that describe the cluster."""
+        """Return the flags of `zkv manager` that describe the cluster."""
         placed = ["--shard-map", self.shard_map] if self.shard_map is not None else []
         ports = port_flags(self.ports, *OF_MANAGERS)
         return _setting_flags({"nodes": self.nodes, "replicas": self.replicas, **self.settings}) + placed + ports

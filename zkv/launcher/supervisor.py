@@ -503,7 +503,7 @@ class Supervisor(ABC):
     # --- requests --------------------------------------------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:
-        """Return the state of the processes, as `zkv-launch status --json`. A process that has exited has no pid."""
+        """Return the state of the processes, as `zkv launch status --json`. A process that has exited has no pid."""
         manager = next((manager for manager in self._managers() if manager.up), None)
         status: dict[str, Any] = {
             "manager": {

@@ -36,7 +36,7 @@ _ANNOUNCE_S: Final = 15.0
 
 
 class RollingUpgrade:
-    """One run of `zkv-launch upgrade`."""
+    """One run of `zkv launch upgrade`."""
 
     def __init__(self, run_dir: RunDir, link: AdminLink, *, timeout_s: float, announce: Callable[[str], None]) -> None:
         """`timeout_s` bounds each wait. `announce` receives one line for each step."""

@@ -1,4 +1,4 @@
-"""External monitoring of a running cluster, for `zkv-web` and `zkv-admin`. Nothing here needs the extra `web`.
+"""External monitoring of a running cluster, for `zkv web` and `zkv admin`. Nothing here needs the extra `web`.
 
 observer       polls the manager and the nodes, and keeps a few minutes of history
 rates          throughput and latency percentiles from two reports of a node

@@ -1,4 +1,4 @@
-"""Checks that `zkv-admin drill` and the web page make before they inject a fault, so that it cannot lose keys."""
+"""Checks that `zkv admin drill` and the web page make before they inject a fault, so that it cannot lose keys."""
 
 from __future__ import annotations
 

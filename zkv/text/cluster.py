@@ -1,10 +1,10 @@
-"""Format the manager's replies as text, for `zkv-admin`, `zkv-launch` and the web page. The functions do no I/O."""
+"""Format the manager's replies as text, for `zkv admin`, `zkv launch` and the web page. The functions do no I/O."""
 
 from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from zkv.core.dates import is_notable
@@ -47,9 +47,9 @@ _DURABILITY_TEXT: Final = {
 # --- status -------------------------------------------------------------------------------------------------------
 
 
-def status_text(status: Mapping[str, Any], respell: Callable[[str], str] = str) -> str:
-    """Format the output of `zkv-admin status`. `respell` is applied to the lines that may name commands."""
-    lines = [headline(status), *map(respell, remarks(status))]
+def status_text(status: Mapping[str, Any]) -> str:
+    """Format the output of `zkv status`."""
+    lines = [headline(status), *remarks(status)]
     if shown_nodes(status):
         lines += ["", table(*node_table(status))]
     return "\n".join(lines)
@@ -432,7 +432,7 @@ def target_copies(status: Mapping[str, Any]) -> dict[str, float]:
 
 
 def map_json(map: ShardMap) -> dict[str, Any]:
-    """Return the output of `zkv-admin map --json`."""
+    """Return the output of `zkv admin map --json`."""
     shards = [
         {
             "shard": number,
@@ -447,7 +447,7 @@ def map_json(map: ShardMap) -> dict[str, Any]:
 
 
 def map_text(map: ShardMap, status: Mapping[str, Any] | None = None) -> str:
-    """Format the output of `zkv-admin map`. Consecutive shards with the same replicas and epoch share a line.
+    """Format the output of `zkv admin map`. Consecutive shards with the same replicas and epoch share a line.
 
     The map alone does not tell a node that was stopped from one that has failed, but the `status` does.
     """
@@ -500,7 +500,7 @@ def lost_shards(map: ShardMap, starting: Sequence[str] = ()) -> list[int]:
 
 
 def resolve_members(map: ShardMap, words: Sequence[str]) -> list[Member]:
-    """Return the members that the arguments of `zkv-admin declare-dead`, names or boot ids, refer to.
+    """Return the members that the arguments of `zkv admin declare-dead`, names or boot ids, refer to.
 
     If a node that is up has taken over a name, the name refers to the earlier members that had it. Raises UsageError.
     """

@@ -70,7 +70,7 @@ def is_quoted(text: str) -> bool:
 
 
 def keys_in(data: bytes, *, is_json: bool, of_tuples: bool = False) -> list[Key]:
-    """Parse the output of `zkv-client keys`, skipping empty lines. Raises UsageError."""
+    """Parse the output of `zkv keys`, skipping empty lines. Raises UsageError."""
     try:
         encoding = encoding_of(sys.stdin)  # `keys` writes in the same encoding
         text = decode_text(data) if encoding in ("utf-8", "ascii") else data.decode(encoding)

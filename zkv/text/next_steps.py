@@ -64,7 +64,7 @@ def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
     elif health == "forming":
         missing = status["expected_nodes"] - len(status["nodes"])
         start = f"start {counted(missing, 'more node')}" if missing > 0 else "start the nodes that have not joined"
-        yield f"{start} (`zkv-node --name NAME`); the log of a running node says why it has not joined"
+        yield f"{start} (`zkv node --name NAME`); the log of a running node says why it has not joined"
     elif status["lost_shards"]:
         yield from _lost_shard_steps(status)
     if not status["recovery"]:  # until then, the manager neither knows the state of the nodes nor repairs anything
@@ -205,7 +205,7 @@ def _restart_hint(status: Mapping[str, Any], name: str = "NAME") -> str:
 
 
 def _add_node(status: Mapping[str, Any]) -> str:
-    return f"add a node with `{'zkv-node --name NAME' if status.get('started_by_hand') else 'zkv launch add'}`"
+    return f"add a node with `{'zkv node --name NAME' if status.get('started_by_hand') else 'zkv launch add'}`"
 
 
 def _argument(names: list[str]) -> str:

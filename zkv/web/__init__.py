@@ -1,4 +1,4 @@
-"""The live page and /metrics endpoint of `zkv-web`. They display data from `zkv.monitor`, and need the extra `web`.
+"""The live page and /metrics endpoint of `zkv web`. They display data from `zkv.monitor`, and need the extra `web`.
 
 The page uses NiceGUI rather than Bokeh, which streams plots better, because most of it is text, forms and dialogs.
 

@@ -1,4 +1,4 @@
-"""The `zkv-web` process: threads that observe the cluster, and a web server for the page and the metrics."""
+"""The `zkv web` process: threads that observe the cluster, and a web server for the page and the metrics."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`zkv-admin backup`: write verified dumps into a directory, once or at an interval, and remove old ones."""
+"""`zkv admin backup`: write verified dumps into a directory, once or at an interval, and remove old ones."""
 
 from __future__ import annotations
 
@@ -29,21 +29,21 @@ if TYPE_CHECKING:
     from zkv.dump.backups.process import BackupProcess
 
 EPILOG: Final = """\
-Each backup is a dump of all namespaces, which `zkv-admin load` restores. It gets its name only after it was read back
+Each backup is a dump of all namespaces, which `zkv admin load` restores. It gets its name only after it was read back
 and verified, and only then are old backups of the same schedule removed. A schedule is identified by its --name, or
 without that option by its interval. Other files, the backups of other clusters, manual backups and protected backups
 are never removed. The last backup before a loss of data is protected, up to a limit of 10.
-`zkv-admin status` shows the age of the last good backup, and any failure.
+`zkv status` shows the age of the last good backup, and any failure.
 
 With --backup-every, the command runs until it is stopped, and repeats a backup that has failed. Otherwise it makes one
 backup, and exits with status 3 if that fails. If the cluster has a secret, the command needs the member secret.
 
 Examples:
 
-  zkv-admin backup --backup-dir /srv/backups --backup-every 1h --backup-keep 24
-  zkv-admin backup --backup-dir /srv/backups                            make a manual backup, which stays
-  zkv-admin backup --backup-dir /srv/backups --backup-every 1d --once   in a daily cron job
-  zkv-admin backup --forget                                             after backups were ended on purpose
+  zkv admin backup --backup-dir /srv/backups --backup-every 1h --backup-keep 24
+  zkv admin backup --backup-dir /srv/backups                            make a manual backup, which stays
+  zkv admin backup --backup-dir /srv/backups --backup-every 1d --once   in a daily cron job
+  zkv admin backup --forget                                             after backups were ended on purpose
 """
 
 

@@ -1,4 +1,4 @@
-"""`zkv-admin verify` and `zkv-admin recover`: check and repair stored data while no cluster runs on it."""
+"""`zkv admin verify` and `zkv admin recover`: check and repair stored data while no cluster runs on it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import click
 from zkv.cli.common.dump_context import describe_namespaces, dump_fields
 from zkv.cli.common.options import CONTEXT, Command, UserPath
 from zkv.cli.common.output import echo
-from zkv.cli.common.spelling import as_typed
 from zkv.errors import UsageError
 from zkv.text.render import as_json, byte_count, counted
 
@@ -30,8 +29,8 @@ complete replica. For a dump, it prints the date and the namespaces. It contacts
 
 Examples:
 
-  zkv-admin verify backup.zkv
-  zkv-admin verify /backups/data --json
+  zkv admin verify backup.zkv
+  zkv admin verify /backups/data --json
 
 Exit status: 0 no fault was found; 1 a fault was found; 2 PATH does not exist or is a directory without zkv data.
 """,
@@ -61,8 +60,8 @@ then be missing or have older values, and deleted keys may reappear. No WAL segm
 
 Examples:
 
-  zkv-admin recover ~/.zkv/default
-  zkv-admin recover /var/lib/zkv/server1
+  zkv admin recover ~/.zkv/default
+  zkv admin recover /var/lib/zkv/server1
 
 Exit status: 0 every directory can be opened and every shard has a replica; 1 otherwise; 2 a node is running on
 PATH, or PATH holds no zkv data.
@@ -220,7 +219,7 @@ def _advice(result: dict[str, Any]) -> list[str]:
     has_other_faults = len(result["faults"]) > sum(node["incomplete"] for node in result["nodes"])
     if result.get("complete") and not has_other_faults:
         return ["Nothing is lost. If a disk is full, free space on it. Then start the cluster, which repairs itself."]
-    return [as_typed("To recover the readable data: zkv admin recover ") + shlex.quote(result["path"])]
+    return [f"To recover the readable data: zkv admin recover {shlex.quote(result['path'])}"]
 
 
 def _date(time_ms: int) -> str:
@@ -247,7 +246,7 @@ def _describe(result: dict[str, Any]) -> list[str]:
         ]
     lines += [f"Fault: {fault}" for fault in result["faults"]]
     if result.get("missing_shards") and any(node["keys"] or node["stale_keys"] for node in result["nodes"]):
-        lines.append(as_typed("If nodes have older copies of them, start the cluster and follow `zkv status`."))
+        lines.append("If nodes have older copies of them, start the cluster and follow `zkv status`.")
     if result.get("complete") or (result["kind"] == "dump" and result["ok"]):
         lines.append(f"Every shard has a complete replica: {counted(result['keys'], 'key')}.")
     elif result["ok"]:

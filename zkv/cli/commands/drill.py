@@ -1,4 +1,4 @@
-"""The implementation of `zkv-admin drill`: inject a fault into one node under a canary load, and measure the impact.
+"""The implementation of `zkv admin drill`: inject a fault into one node under a canary load, and measure the impact.
 
 The command, in `zkv.cli.commands.nodes`, imports this module only when it runs, because it needs the client and the
 launcher.

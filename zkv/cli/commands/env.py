@@ -1,4 +1,4 @@
-"""`zkv-launch env`: print the environment variables with which clients reach the launcher's cluster."""
+"""`zkv launch env`: print the environment variables with which clients reach the launcher's cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from zkv.cli.common.launcher_context import (
 )
 from zkv.cli.common.options import Command, CommandFailure
 from zkv.cli.common.output import echo
-from zkv.cli.common.spelling import as_typed
 
 EPILOG: Final = """\
 If the cluster has a secret, the variables name a file with it. For a cluster on this machine, that is the member
@@ -25,8 +24,8 @@ application only the secret of its user.
 
 Examples:
 
-  (eval "$(zkv-launch env)"; srun python train.py)
-  (eval "$(zkv-launch env --user shop)"; python shop.py)
+  (eval "$(zkv launch env)"; srun python train.py)
+  (eval "$(zkv launch env --user shop)"; python shop.py)
 """
 # These are comments, so that a script may evaluate standard error together with the variables.
 _MEMBER_NOTE: Final = (
@@ -51,7 +50,7 @@ def env(user: str | None, run_dir: Path | None) -> None:
     secret = found.get("client_secret") or launcher_secret(run_dir)
     echo("\n".join(export_lines(manager, secret)))
     if secret:
-        echo(f"{_CLIENT_NOTE if found.get('client_secret') else _MEMBER_NOTE}\n{as_typed(_ADVICE)}", err=True)
+        echo(f"{_CLIENT_NOTE if found.get('client_secret') else _MEMBER_NOTE}\n{_ADVICE}", err=True)
 
 
 def _write_user_secret(manager: str, name: str, run_dir: Path | None) -> str:

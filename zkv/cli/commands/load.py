@@ -1,4 +1,4 @@
-"""`zkv-admin load`: write the keys of a dump into any cluster."""
+"""`zkv admin load`: write the keys of a dump into any cluster."""
 
 from __future__ import annotations
 
@@ -89,15 +89,15 @@ has expired, is a lock or is ephemeral. Keys that --if-absent skips do not chang
 
 Examples:
 
-  zkv-admin load backup.zkv                          load all keys
-  zkv-admin load backup.zkv --key order:7            load one key, and leave all others alone
-  zkv-admin load backup.zkv --dry-run                verify the file, and show what a load would change
-  zkv-admin load backup.zkv --if-absent              load only keys that do not exist
-  zkv-admin load backup.zkv --prefix user:           load only keys that start with user:
-  zkv-admin load backup.zkv --tuple --prefix cart:7  load only the tuple keys of the partition cart:7
-  zkv-admin load backup.zkv --namespace shop         load only one namespace
-  zkv-admin load backup.zkv --namespace shop --into shop-copy     load it under another name
-  zstd -dc backup.zkv.zst | zkv-admin load -
+  zkv admin load backup.zkv                          load all keys
+  zkv admin load backup.zkv --key order:7            load one key, and leave all others alone
+  zkv admin load backup.zkv --dry-run                verify the file, and show what a load would change
+  zkv admin load backup.zkv --if-absent              load only keys that do not exist
+  zkv admin load backup.zkv --prefix user:           load only keys that start with user:
+  zkv admin load backup.zkv --tuple --prefix cart:7  load only the tuple keys of the partition cart:7
+  zkv admin load backup.zkv --namespace shop         load only one namespace
+  zkv admin load backup.zkv --namespace shop --into shop-copy     load it under another name
+  zstd -dc backup.zkv.zst | zkv admin load -
 """,
 )
 @click.argument("file", type=UserPath(allow_dash=True))

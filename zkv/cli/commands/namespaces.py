@@ -1,4 +1,4 @@
-"""`zkv-admin namespace`: show the size of each namespace, and give it a quota or an eviction policy of its own."""
+"""`zkv admin namespace`: show the size of each namespace, and give it a quota or an eviction policy of its own."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ secret, these commands need its member secret.
 
 Examples:
 
-  zkv-admin namespace list
-  zkv-admin namespace set cache --quota 2GiB --eviction lru
-  zkv-admin namespace set orders --eviction none                    never evict its keys
-  zkv-admin namespace set cache --quota none --eviction cluster     remove both
+  zkv admin namespace list
+  zkv admin namespace set cache --quota 2GiB --eviction lru
+  zkv admin namespace set orders --eviction none                    never evict its keys
+  zkv admin namespace set cache --quota none --eviction cluster     remove both
 """
 
 
@@ -86,8 +86,8 @@ the namespace would be over its quota.
 
 Examples:
 
-  zkv-admin namespace set cache --quota 2GiB --eviction lru
-  zkv-admin namespace set '{redis}' --quota 512MiB --yes
+  zkv admin namespace set cache --quota 2GiB --eviction lru
+  zkv admin namespace set '{redis}' --quota 512MiB --yes
 """,
 )
 @click.argument("name")

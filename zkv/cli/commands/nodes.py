@@ -1,4 +1,4 @@
-"""The `zkv-admin` commands that act on nodes: drain or forget them, declare them dead, or test a failover."""
+"""The `zkv admin` commands that act on nodes: drain or forget them, declare them dead, or test a failover."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ nodes may exceed their limits.
 
 Examples:
 
-  zkv-admin drain server3                return when server3 has left
-  zkv-admin drain server3 --no-wait      return immediately
-  zkv-admin join server3                 cancel the drain
+  zkv admin drain server3                return when server3 has left
+  zkv admin drain server3 --no-wait      return immediately
+  zkv admin join server3                 cancel the drain
 """,
 )
 @click.argument("name")
@@ -89,14 +89,14 @@ def _wait_for_drain(link: AdminLink, name: str, boot: str | None, total: int, *,
 The command starts a drain. It returns as soon as each of the node's shards has enough replicas on nodes that are not
 draining: all but one, and at least --min-in-sync. For a single node of a healthy cluster, it returns immediately. If
 several nodes stop together, it waits for the replicas that must move first. Afterwards, stop the node or cancel the
-drain with `zkv-admin join`. The drain does not apply to the node's next start.
+drain with `zkv admin join`. The drain does not apply to the node's next start.
 
 Exit status: 0 the node can be stopped; 2 the drain was refused; 3 it cannot finish, --max-wait has passed, or no
 manager has replied for --timeout.
 
 Examples:
 
-  zkv-admin prepare-stop server3 && systemctl restart zkv-node@server3
+  zkv admin prepare-stop server3 && systemctl restart zkv-node@server3
 """,
 )
 @click.argument("name")
@@ -131,10 +131,10 @@ def prepare_stop(manager: str | None, timeout: float, json_: bool, name: str, ma
     epilog="""\
 Examples:
 
-  zkv-admin join server3                 keep server3 and move its share of the shards back to it
+  zkv admin join server3                 keep server3 and move its share of the shards back to it
 
-New nodes do not need this command. They join when started with `zkv-launch add`, or on any machine with
-`zkv-node --name NAME --manager ENDPOINT`.
+New nodes do not need this command. They join when started with `zkv launch add`, or on any machine with
+`zkv node --name NAME --manager ENDPOINT`.
 """,
 )
 @click.argument("name")
@@ -154,7 +154,7 @@ command if neither will happen. It deletes no data, and the node can still join 
 
 Examples:
 
-  zkv-admin forget server3
+  zkv admin forget server3
 """,
 )
 @click.argument("name")
@@ -174,16 +174,16 @@ The manager can prove that a process has exited if a launcher started it, or if 
 manager's machine. If any other node stops responding, the manager cannot tell whether it has exited, and keeps waiting
 for the data that only this node had. Use this command if such a process is gone for good, for example because its
 machine was removed or its container was replaced. Shards that were lost with it can then be recreated with
-`zkv-admin reset-shards` or by --on-loss reset.
+`zkv admin reset-shards` or by --on-loss reset.
 
 A node that is in fact still running may serve stale data, and data that only it holds is discarded when the shards
 are reset. The manager therefore refuses the command for a node that it has heard from recently.
 
 Examples:
 
-  zkv-admin declare-dead server3              show the process and ask for confirmation
-  zkv-admin declare-dead server1 server2 --yes
-  zkv-admin declare-dead 01b8d77bef21cf0d     use a boot id from zkv-admin status --json or events
+  zkv admin declare-dead server3              show the process and ask for confirmation
+  zkv admin declare-dead server1 server2 --yes
+  zkv admin declare-dead 01b8d77bef21cf0d     use a boot id from zkv status --json or events
 """,
 )
 @click.argument("nodes", nargs=-1, required=True, metavar="NAME|BOOT...")
@@ -221,9 +221,9 @@ Exit status: 1 if a write failed, was lost or was applied twice.
 
 Examples:
 
-  zkv-admin drill                        kill the node that is primary of the most shards
-  zkv-admin drill server2 --fault pause
-  zkv-admin drill --by 'kubectl delete pod --force --grace-period 0 {name}'
+  zkv admin drill                        kill the node that is primary of the most shards
+  zkv admin drill server2 --fault pause
+  zkv admin drill --by 'kubectl delete pod --force --grace-period 0 {name}'
 """,
 )
 @slow_admin_options

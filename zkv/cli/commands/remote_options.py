@@ -1,4 +1,4 @@
-"""The options of `zkv-launch start` for remote machines (ssh and Slurm), and their conversion into settings."""
+"""The options of `zkv start` for remote machines (ssh and Slurm), and their conversion into settings."""
 
 from __future__ import annotations
 

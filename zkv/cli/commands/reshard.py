@@ -1,4 +1,4 @@
-"""`zkv-admin reshard`: change the number of shards of a cluster that runs without the launcher."""
+"""`zkv admin reshard`: change the number of shards of a cluster that runs without the launcher."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ cluster meanwhile; docs/operating/resharding.md has the steps. With the launcher
 
 Examples:
 
-  zkv-admin reshard dump new --shards 1024     on the old cluster
-  zkv-admin reshard load new                   on the new one, whose manager has --state-dir new/manager
+  zkv admin reshard dump new --shards 1024     on the old cluster
+  zkv admin reshard load new                   on the new one, whose manager has --state-dir new/manager
 """
 _directory: Final = click.argument("directory", metavar="DIR", type=UserPath(file_okay=False, path_type=Path))
 _say: Final = partial(echo, err=True)

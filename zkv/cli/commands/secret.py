@@ -1,4 +1,4 @@
-"""`zkv-admin secret`: create secret files, and rotate the secret of a running cluster."""
+"""`zkv admin secret`: create secret files, and rotate the secret of a running cluster."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from zkv.cli.commands.users import shared
 from zkv.cli.common.options import SECRET_OPTION, CommandGroup, UserPath, resolve_manager
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import print_result
-from zkv.cli.common.spelling import as_typed
 from zkv.errors import UsageError
 
 if TYPE_CHECKING:
@@ -20,13 +19,13 @@ if TYPE_CHECKING:
 EPILOG: Final = """\
 Examples:
 
-  zkv-admin secret new cluster.secret                             for nodes, managers and operators
-  zkv-admin secret client app.secret --secret cluster.secret      for applications: all data, but no administration
-  zkv-admin secret client view.secret --secret cluster.secret --read-only
-  zkv-admin secret shared off                                     accept only users and members
+  zkv admin secret new cluster.secret                             for nodes, managers and operators
+  zkv admin secret client app.secret --secret cluster.secret      for applications: all data, but no administration
+  zkv admin secret client view.secret --secret cluster.secret --read-only
+  zkv admin secret shared off                                     accept only users and members
 
 Pass a secret file to a process or command with --secret FILE or ZKV_SECRET_FILE. Clients and commands also
-take its text from ZKV_SECRET. `zkv-admin user` creates secrets that open only some namespaces.
+take its text from ZKV_SECRET. `zkv admin user` creates secrets that open only some namespaces.
 
 To rotate the secret without downtime, run add, switch and retire, in that order. After each step, copy the file
 to all machines; running processes reload it within a second.
@@ -157,4 +156,4 @@ def _print_next_step(file: str, step: str) -> None:
     from zkv.runtime.transport.secret import MEMBER, Keyring
 
     expected = f"secret {Keyring(file, MEMBER).fingerprint():08x} on all nodes"
-    echo(as_typed(f'When `zkv status` shows "{expected}", run: zkv admin secret {step} ') + file)
+    echo(f'When `zkv status` shows "{expected}", run: zkv admin secret {step} {file}')

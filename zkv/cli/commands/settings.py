@@ -1,4 +1,4 @@
-"""`zkv-admin set`: show or change the settings that can change while the cluster runs."""
+"""`zkv admin set`: show or change the settings that can change while the cluster runs."""
 
 from __future__ import annotations
 
@@ -44,9 +44,9 @@ namespace that is over its quota.
 
 Examples:
 
-  zkv-admin set                                      show the current values
-  zkv-admin set --memory-limit 2GiB
-  zkv-admin set --memory-limit 512MiB --eviction lru --yes
+  zkv admin set                                      show the current values
+  zkv admin set --memory-limit 2GiB
+  zkv admin set --memory-limit 512MiB --eviction lru --yes
 """,
 )
 @_live_options
@@ -55,7 +55,7 @@ Examples:
 def set_settings(manager: str | None, timeout: float, json_: bool, yes: bool, **options: Any) -> None:
     """Change the memory limit or the eviction policy of a running cluster.
 
-    The command can also change --oldest-client. To limit one namespace, use `zkv-admin namespace set`.
+    The command can also change --oldest-client. To limit one namespace, use `zkv admin namespace set`.
     """
     changes = {name: value for name, value in options.items() if value is not None}
     with open_admin_link(manager, timeout) as link:

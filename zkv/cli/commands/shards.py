@@ -1,4 +1,4 @@
-"""The `zkv-admin` commands that act on shards: rebalance them, or adopt or reset lost ones."""
+"""The `zkv admin` commands that act on shards: rebalance them, or adopt or reset lost ones."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ current one, and does not wait for nodes that have recently returned to prove st
 
 Examples:
 
-  zkv-admin rebalance --dry-run          show which replicas would move, and their size
-  zkv-admin rebalance                    start moving them; follow with zkv-admin status --watch
+  zkv admin rebalance --dry-run          show which replicas would move, and their size
+  zkv admin rebalance                    start moving them; follow with zkv status --watch
 """,
 )
 @click.option("--dry-run", is_flag=True, help="Show what would move, without moving it.")
@@ -61,9 +61,9 @@ is refused until the in-sync replicas are proven dead.
 
 Examples:
 
-  zkv-admin adopt-shards --all-lost                  list the newest copies and ask for confirmation
-  zkv-admin adopt-shards 17 20-23 --yes              adopt only these shards
-  zkv-admin adopt-shards --all-lost --node server2   use the copies of server2, even if others are newer
+  zkv admin adopt-shards --all-lost                  list the newest copies and ask for confirmation
+  zkv admin adopt-shards 17 20-23 --yes              adopt only these shards
+  zkv admin adopt-shards --all-lost --node server2   use the copies of server2, even if others are newer
 """,
 )
 @click.argument("shards", nargs=-1, metavar="[SHARD...]")
@@ -119,9 +119,9 @@ counts as dead if a new process has its name and address. For a cache, --on-loss
 
 Examples:
 
-  zkv-admin reset-shards --all-lost      list the lost shards and ask for confirmation
-  zkv-admin reset-shards 17 20-23        reset only these shards
-  zkv-admin reset-shards --all-lost --yes
+  zkv admin reset-shards --all-lost      list the lost shards and ask for confirmation
+  zkv admin reset-shards 17 20-23        reset only these shards
+  zkv admin reset-shards --all-lost --yes
 """,
 )
 @click.argument("shards", nargs=-1, metavar="[SHARD...]")

@@ -1,4 +1,4 @@
-"""`zkv-launch start`: build a cluster spec from the options, start the launcher, and print how to use the cluster."""
+"""`zkv start`: build a cluster spec from the options, start the launcher, and print how to use the cluster."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ BRIEF: Final = """\
 Start a cluster: a manager and N storage nodes. The next start resumes it
 with its data.
 
-  zkv-launch start --nodes 5 --rep 3 --detach
+  zkv start --nodes 5 --rep 3 --detach
 
 Common options:
   --nodes N            Number of storage nodes.  [default: 5]
   --rep K              Replicas of each key, at most N.  [default: 3]
-  --detach             Run in the background, until `zkv-launch stop`.
+  --detach             Run in the background, until `zkv stop`.
   --fresh              Delete the stored data and start empty.
   --port PORT          The manager's port; 0 picks a free one.  [default: 5550]
   --bind ADDRESS       Listen beyond loopback; needs --secure or --insecure.
@@ -81,7 +81,7 @@ The command starts a manager on --port, and server1 ... serverN on free ports. T
 have joined and every shard is served. While nodes replay their WAL, the progress is printed on stderr. If the data
 of some shards is missing, the cluster serves the others, and --detach exits with status 3.
 
-Data is stored in the run directory, and the next start recovers it after `zkv-launch stop` or a crash. Options that
+Data is stored in the run directory, and the next start recovers it after `zkv stop` or a crash. Options that
 are not given keep their values from the last start on this data. Use --fresh to start empty, and --restore to start
 from a copy or backup. With another number of --shards, the start first copies all data into a new cluster.
 
@@ -91,26 +91,26 @@ stopped with SIGTERM is not replaced.
 
 Examples:
 
-  zkv-launch start --nodes 7 --rep 3 --detach --respawn
-  zkv-launch start --nodes 6 --rep 3 --zones rack1,rack2,rack3      keep the replicas of a key in different racks
-  zkv-launch start --nodes 3 --rep 2 --autoscale 3:8                add and drain nodes as the load changes
-  zkv-launch start --shard-map launch/shardmaps/three.json          place the shards as the file says
-  zkv-launch start --web --allow-faults                             serve a web page that can inject faults
-  zkv-launch start --gateway-hold always                            also serve Redis clients
-  zkv-launch start --backup-dir backups --backup-every 1h           keep the last 24 hourly backups
-  zkv-launch start --restore --run-dir copy --port 0                start from a copy of a run directory
-  zkv-launch start --secure                                         keep out other users of this machine
-  zkv-launch start --bind 0.0.0.0 --secure                          serve other machines and containers
-  zkv-launch start --on-loss reset --loss-grace 5                   recreate lost shards, for a cache
-  zkv-launch start --memory-limit 256MiB --eviction lru             evict keys at the memory limit
-  zkv-launch start --memory-limit 256MiB --overflow disk            spill values to disk at the memory limit
-  zkv-launch start --on ssh:hosts --detach                          run a node on each host in the file
-  zkv-launch start --on slurm --nodes 12 --cpus 2 --mem 8G --time 2:00:00 --detach
-  zkv-launch start --on allocation --detach                         run inside an sbatch script
+  zkv start --nodes 7 --rep 3 --detach --respawn
+  zkv start --nodes 6 --rep 3 --zones rack1,rack2,rack3             keep the replicas of a key in different racks
+  zkv start --nodes 3 --rep 2 --autoscale 3:8                       add and drain nodes as the load changes
+  zkv start --shard-map launch/shardmaps/three.json                 place the shards as the file says
+  zkv start --web --allow-faults                                    serve a web page that can inject faults
+  zkv start --gateway-hold always                                   also serve Redis clients
+  zkv start --backup-dir backups --backup-every 1h                  keep the last 24 hourly backups
+  zkv start --restore --run-dir copy --port 0                       start from a copy of a run directory
+  zkv start --secure                                                keep out other users of this machine
+  zkv start --bind 0.0.0.0 --secure                                 serve other machines and containers
+  zkv start --on-loss reset --loss-grace 5                          recreate lost shards, for a cache
+  zkv start --memory-limit 256MiB --eviction lru                    evict keys at the memory limit
+  zkv start --memory-limit 256MiB --overflow disk                   spill values to disk at the memory limit
+  zkv start --on ssh:hosts --detach                                 run a node on each host in the file
+  zkv start --on slurm --nodes 12 --cpus 2 --mem 8G --time 2:00:00 --detach
+  zkv start --on allocation --detach                                run inside an sbatch script
 
 A cluster on other machines always has a secret and three managers, and replaces crashed nodes.
 
-Ctrl-C, `zkv-launch stop` and even SIGKILL of the launcher stop all processes. The exception is a cluster started
+Ctrl-C, `zkv stop` and even SIGKILL of the launcher stop all processes. The exception is a cluster started
 over ssh: it keeps running if the launcher is killed, and the next start reattaches to it.
 """,
 )
@@ -210,7 +210,7 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
     metavar="MIN:MAX",
     envvar="ZKV_AUTOSCALE",
     show_envvar=True,
-    help="Add and drain nodes as `zkv-admin advise` recommends, keeping between MIN and MAX nodes.",
+    help="Add and drain nodes as `zkv admin advise` recommends, keeping between MIN and MAX nodes.",
 )
 @click.option("--no-autoscale", is_flag=True, help="Turn off the --autoscale of the last start.")
 @click.option(
@@ -290,7 +290,7 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
     "is neither used nor deleted unless you give it again.",
 )
 @click.option("--restore", is_flag=True, help="Start from a copy or backup of a run or data directory.")
-@click.option("--web/--no-web", default=None, help="Also start zkv-web, which serves a live page and metrics.")
+@click.option("--web/--no-web", default=None, help="Also start zkv web, which serves a live page and metrics.")
 @_port_option("--web-port", "The port of --web; 0 picks a free one, normally 8550.")
 @click.option("--allow-changes", is_flag=True, help="Like --web, and allow the page to edit keys.")
 @click.option(
@@ -298,7 +298,7 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
     is_flag=True,
     help="Like --web, and allow the page to kill, pause, partition, add and drain nodes.",
 )
-@click.option("--gateway/--no-gateway", default=None, help="Also start zkv-gateway, which serves Redis clients.")
+@click.option("--gateway/--no-gateway", default=None, help="Also start zkv gateway, which serves Redis clients.")
 @click.option(
     "--gateway-port",
     type=click.IntRange(0, 65535),

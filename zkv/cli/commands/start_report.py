@@ -1,4 +1,4 @@
-"""What `zkv-launch start` prints when the cluster is ready: how to use it, and what differs from the last start."""
+"""What `zkv start` prints when the cluster is ready: how to use it, and what differs from the last start."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from zkv.cli.common.launcher_context import export_lines, process_table, resolve_run_dir
 from zkv.cli.common.output import echo
-from zkv.cli.common.spelling import as_typed
 from zkv.core.durations import exact_duration
 from zkv.core.locations import GATEWAY_NAMESPACE, parse_location
 from zkv.core.settings import WILDCARDS, split_endpoint
@@ -100,15 +99,15 @@ def print_ready(
     lines = [
         f"A cluster of {size} {copies} is {'ready' if is_ready else 'running'}.",
         *(f"{name} was drained: its data has moved to the other nodes." for name in status.get("drained", ())),
-        *([as_typed(_MISSING_DATA)] if "lacks_data" in status else []),
+        *([_MISSING_DATA] if "lacks_data" in status else []),
         *(f"Warning: {name}: {why}" for name, why in status.get("warnings", {}).items()),
         *notes,
         "",
         process_table(status, with_state=False),
         "",
         *exports,
-        as_typed("  zkv put key1 value1\n  zkv get key1\n  zkv status"),
-        as_typed("  zkv stop") + ("" if detached else "   (or Ctrl-C here)"),
+        "  zkv put key1 value1\n  zkv get key1\n  zkv status",
+        "  zkv stop" + ("" if detached else "   (or Ctrl-C here)"),
         "",
         f"Logs are in {directory}."
         + _describe_data_dir(spec, has_old_data=has_old_data and "lacks_data" not in status),
@@ -120,17 +119,17 @@ def print_ready(
             else "in memory only, and loses it when it stops"
         )
         lines[-1] = f"Logs are in {directory}.\nEach node stores its data {kept}."
-        env = as_typed("zkv launch env")
+        env = "zkv launch env"
         lines += [f"Clients on other machines need the secret file and these variables (see `{env}`):", ""]
         lines += [f"  {line}" for line in export_lines(manager, status["client_secret"])]
     elif spec.secure:
         lines.append(
             f"Encryption is on. Your commands and programs find the secret in {display_path(Path(spec.secret_file))}."
         )
-        lines.append(as_typed("To give an application access: zkv admin user add NAME --write NAMESPACE --output FILE"))
+        lines.append("To give an application access: zkv admin user add NAME --write NAMESPACE --output FILE")
         if "gateway" in status:
             granted = shlex.quote(spec.gateway_namespace or GATEWAY_NAMESPACE)
-            lines.append(as_typed(f"For Redis clients, grant `{granted}`; the password is: zkv admin secret text FILE"))
+            lines.append(f"For Redis clients, grant `{granted}`; the password is: zkv admin secret text FILE")
     if spec.is_exposed:
         lines += _describe_exposure(spec, manager)
     backup = spec.backup

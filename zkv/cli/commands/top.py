@@ -1,4 +1,4 @@
-"""`zkv-admin top`: the hottest keys, the largest keys and collections, and the share of each namespace."""
+"""`zkv admin top`: the hottest keys, the largest keys and collections, and the share of each namespace."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ With a secret, the command needs the member secret. Exit status 3 also means tha
 
 Examples:
 
-  zkv-admin top
-  zkv-admin top --watch
-  zkv-admin top --json | jq '.hot_keys[0] | .namespace, .key'
-  zkv-admin top --json --limit 1000 | jq .namespaces
+  zkv admin top
+  zkv admin top --watch
+  zkv admin top --json | jq '.hot_keys[0] | .namespace, .key'
+  zkv admin top --json --limit 1000 | jq .namespaces
 """,
 )
 @click.option(

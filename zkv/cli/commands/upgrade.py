@@ -1,4 +1,4 @@
-"""`zkv-launch upgrade`: a rolling restart of a launcher's cluster."""
+"""`zkv launch upgrade`: a rolling restart of a launcher's cluster."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ does not become healthy after a restart, the command stops. Run it again to cont
 
 Examples:
 
-  zkv-launch upgrade            restart the processes that run another version
-  zkv-launch upgrade --force    restart all processes
+  zkv launch upgrade            restart the processes that run another version
+  zkv launch upgrade --force    restart all processes
 """
 
 

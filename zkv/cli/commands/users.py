@@ -1,4 +1,4 @@
-"""`zkv-admin user`: give each application its own secret and its own namespaces."""
+"""`zkv admin user`: give each application its own secret and its own namespaces."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ away, the exit status is then 4. Those nodes get the change when they reach the 
 
 Examples:
 
-  zkv-admin user add shop --write shop --read catalog --output shop.secret
-  zkv-admin user grant shop --write ''                the keys without a namespace
-  zkv-admin user revoke shop --write shop             the user may still read
-  zkv-admin user export shop --output shop.secret     write the file again, as in a rotation
-  zkv-admin user remove shop
-  zkv-admin secret shared off                         accept only users and members
+  zkv admin user add shop --write shop --read catalog --output shop.secret
+  zkv admin user grant shop --write ''                the keys without a namespace
+  zkv admin user revoke shop --write shop             the user may still read
+  zkv admin user export shop --output shop.secret     write the file again, as in a rotation
+  zkv admin user remove shop
+  zkv admin secret shared off                         accept only users and members
 """
 
 

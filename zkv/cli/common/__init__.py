@@ -2,18 +2,17 @@
 
 options            command classes, exit statuses, error messages, and options generated from the settings
 times              the type of the options for a length of time
-admin_context      options and the link to the manager, for `zkv-admin`
+admin_context      options and the link to the manager, for `zkv admin`
 backup_options     the options for automatic backups, for `start` and `backup`
 client_context     options, argument parsing and the client, for `zkv-client`
 dump_context       options, progress and the description of a dump, for `dump`, `load` and `verify`
 load_text          what a load would do or has done, as text and JSON
-launcher_context   the run directory and requests to the launcher, for `zkv-launch`
+launcher_context   the run directory and requests to the launcher, for `zkv launch`
 output             terminal-safe printing
 server_command     --log-level and --log-format, for the commands that run a server
-listener           the listening socket of `zkv-web` and `zkv-gateway`
+listener           the listening socket of `zkv web` and `zkv gateway`
 unused_settings    warnings about flags and variables that a server ignores
 service_links      the variables that Kubernetes and Docker set for a service named zkv
-spelling           names commands in help and hints as the user typed them
 signals            cleanup on SIGINT, SIGTERM and SIGHUP
 child_command      runs a command that the user has given, for `lock` and `scratch`
 partial_work       reports of how much a failed command completed

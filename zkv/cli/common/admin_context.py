@@ -1,4 +1,4 @@
-"""Code shared by the `zkv-admin` commands: options, the link to the manager, and reports of unfinished changes."""
+"""Code shared by the `zkv admin` commands: options, the link to the manager, and reports of unfinished changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Code shared by the `zkv-launch` commands: the run directory, requests to the launcher, and output."""
+"""Code shared by the `zkv launch` commands: the run directory, requests to the launcher, and output."""
 
 from __future__ import annotations
 

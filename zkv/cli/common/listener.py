@@ -1,4 +1,4 @@
-"""Open the listening socket of `zkv-web` or `zkv-gateway`."""
+"""Open the listening socket of `zkv web` or `zkv gateway`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Live terminal displays: the screen of `zkv-admin status --watch`, and progress bars.
+"""Live terminal displays: the screen of `zkv status --watch`, and progress bars.
 
 If stdout is not a terminal, progress is printed as plain lines. rich is imported inside the functions, because most
 commands do not need it and take less time to run than it takes to import.
@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from zkv.cli.common.output import echo
 from zkv.cli.common.progress_bars import Bar
-from zkv.cli.common.spelling import as_typed
 from zkv.core.text import one_line
 from zkv.text.cluster import event_line, headline, node_table, remarks
 
@@ -100,7 +99,7 @@ def dashboard(status: dict[str, Any], bars: Sequence[Bar], events: Sequence[dict
     health, _, rest = headline(status).partition(":")
     parts: list[RenderableType] = [
         Text.assemble((health, f"bold {COLOURS.get(health, 'red')}"), ":", rest),
-        *(Text(f"  {as_typed(line)}") for line in remarks(status)),
+        *(Text(f"  {line}") for line in remarks(status)),
         Text(),
         _nodes(status),
     ]

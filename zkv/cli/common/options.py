@@ -39,7 +39,6 @@ from click.core import ParameterSource
 from zkv._startup import own_process
 from zkv.cli.common.output import echo, lenient_output
 from zkv.cli.common.service_links import hidden_service_links
-from zkv.cli.common.spelling import examples_as_typed, hints_as_typed
 from zkv.cli.common.times import TIME_HELP, Time
 from zkv.core.locations import Location
 from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, SECRET_TEXT_ENV, Setting, check_managers, settings_of
@@ -136,7 +135,7 @@ def _escaped_errors() -> Iterator[None]:
     try:
         yield
     except click.ClickException as error:
-        vars(error)["message"] = escape_controls(hints_as_typed(without_secrets(error.message)))
+        vars(error)["message"] = escape_controls(without_secrets(error.message))
         raise
 
 
@@ -376,14 +375,12 @@ class Command(click.Command):
     def get_help(self, ctx: click.Context) -> str:
         if not self.brief:
             return self.get_full_help(ctx)
-        with ctx.scope(cleanup=False):
-            more = f"`{ctx.command_path} --help-all` shows all options, and more examples."
-            return f"{self.get_usage(ctx)}\n\n{examples_as_typed(self.brief)}\n{more}"
+        more = f"`{ctx.command_path} --help-all` shows all options, and more examples."
+        return f"{self.get_usage(ctx)}\n\n{self.brief}\n{more}"
 
     def get_full_help(self, ctx: click.Context) -> str:
         """Return the help with all options and the epilog."""
-        with ctx.scope(cleanup=False):
-            return examples_as_typed(super().get_help(ctx))
+        return super().get_help(ctx)
 
 
 class CommandGroup(Command, click.Group):

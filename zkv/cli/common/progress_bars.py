@@ -1,4 +1,4 @@
-"""Compute the progress bars of `zkv-admin status --watch` from successive statuses.
+"""Compute the progress bars of `zkv status --watch` from successive statuses.
 
 A status says how much work remains, but not how much there was at the start. Each bar therefore uses the largest
 remaining amount seen so far as its total.

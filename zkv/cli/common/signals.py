@@ -13,7 +13,6 @@ from typing import Final, NoReturn
 import click
 
 from zkv.cli.common.output import echo
-from zkv.cli.common.spelling import hints_as_typed
 
 _EXIT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _RESEND_DELAY_S: Final = 0.05
@@ -65,7 +64,7 @@ def exit_on_signal(remark: Callable[[], str] = str) -> Iterator[None]:
             signal.signal(each, on_signal)
         yield
     except _Interrupted as interrupt:
-        echo(": ".join(filter(None, ("interrupted", hints_as_typed(remark())))), err=True)
+        echo(": ".join(filter(None, ("interrupted", remark()))), err=True)
         raise click.exceptions.Exit(128 + interrupt.number) from None
     finally:
         sys.unraisablehook = hook

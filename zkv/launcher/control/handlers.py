@@ -1,6 +1,6 @@
 """Validates and executes the requests that arrive on the control socket.
 
-They come from `zkv-launch status | stop | add | kill | restart`, and from `LocalCluster`, which also requests
+They come from `zkv launch status | stop | add | kill | restart`, and from `LocalCluster`, which also requests
 partitions.
 """
 

@@ -126,7 +126,7 @@ def resume(
 def _port(given: Options, last: int | None, default: int, result: Resumed, *, is_copy: bool, is_remote: bool) -> int:
     if given.port is not None:
         return given.port
-    usual = default if is_remote else DEFAULT_PORT  # the defaults of LocalCluster and of zkv-launch
+    usual = default if is_remote else DEFAULT_PORT  # the defaults of LocalCluster and of zkv launch
     if not last or last == usual:
         return default
     if is_copy:

@@ -146,7 +146,7 @@ class AdminLink:
         return self._links
 
     def status(self) -> dict[str, Any]:
-        """Return the manager's view of the cluster, as printed by `zkv-admin status --json`.
+        """Return the manager's view of the cluster, as printed by `zkv status --json`.
 
         Raises ManagerUnreachable or ProtocolError.
         """

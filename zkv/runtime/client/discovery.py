@@ -3,7 +3,7 @@
 All commands and `Client()` use the first of these that applies:
 
 1. The manager in ZKV_MANAGER.
-2. The cluster that `zkv-launch` runs in the run directory, which is ZKV_RUN_DIR or else ~/.zkv/default.
+2. The cluster that `zkv launch` runs in the run directory, which is ZKV_RUN_DIR or else ~/.zkv/default.
 3. The manager at the default endpoint, tcp://127.0.0.1:5550.
 
 The secret comes from ZKV_SECRET_FILE, or else from the text in ZKV_SECRET. Otherwise it comes from the URL in

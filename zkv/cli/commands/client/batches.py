@@ -65,8 +65,8 @@ def _collect_keys(context: ClientContext, options: dict[str, Any]) -> list[Key]:
 
 
 @operation("""\
-  zkv-client mput a=1 b=2 c=3                    strings
-  zkv-client mput a=1 b=2 c=3 --type int         numbers
+  zkv mput a=1 b=2 c=3                           strings
+  zkv mput a=1 b=2 c=3 --type int                numbers
 """)
 @click.argument("pairs", nargs=-1, required=True, metavar="KEY=VALUE...")
 @tuple_option
@@ -96,9 +96,9 @@ def mput(
 
 
 @operation("""\
-  zkv-client mget a b c                          one line per key: a, 1, server2
-  zkv-client mget a b c --json | jq .value
-  zkv-client keys user: | zkv-client mget --stdin
+  zkv mget a b c                                 one line per key: a, 1, server2
+  zkv mget a b c --json | jq .value
+  zkv keys user: | zkv mget --stdin
 """)
 @_key_arguments
 @verbose_option
@@ -110,11 +110,11 @@ def mget(ctx: click.Context, /, verbose: bool, read: ReadMode | None, **options:
 
 
 @operation("""\
-  zkv-client mdelete a b c                       one line per key: a, OK, server2
-  zkv-client keys tmp: | grep 2026 | zkv-client mdelete --stdin
-  zkv-client keys tmp: --bytes | zkv-client mdelete --stdin --bytes
-  zkv-client keys events:ada --tuple | zkv-client mdelete --stdin --tuple
-  zkv-client scan job: --json | jq -c 'select(.value == "done")' | zkv-client mdelete --stdin-json
+  zkv mdelete a b c                              one line per key: a, OK, server2
+  zkv keys tmp: | grep 2026 | zkv mdelete --stdin
+  zkv keys tmp: --bytes | zkv mdelete --stdin --bytes
+  zkv keys events:ada --tuple | zkv mdelete --stdin --tuple
+  zkv scan job: --json | jq -c 'select(.value == "done")' | zkv mdelete --stdin-json
 
 Do not pass keys through xargs: it splits them at spaces and removes quotes and backslashes.
 """)

@@ -102,11 +102,11 @@ _HASH: Final = command_group(
     Row("list", "Print the fields and values.", lambda hash_, call: call.lines(("field", "value"), hash_.items())),
     _LENGTH,
     epilog="""\
-  zkv-client hash put cart:1 lamp 2 --type int --ttl 600
-  zkv-client hash incr cart:1 lamp -1            cart:1, lamp, 1
-  zkv-client hash get cart:1 lamp --raw          print only the value
-  zkv-client hash put photos 7 - --field-type int < photo.png
-  zkv-client hash list cart:1 --json             print one object per field
+  zkv hash put cart:1 lamp 2 --type int --ttl 600
+  zkv hash incr cart:1 lamp -1                   cart:1, lamp, 1
+  zkv hash get cart:1 lamp --raw                 print only the value
+  zkv hash put photos 7 - --field-type int < photo.png
+  zkv hash list cart:1 --json                    print one object per field
 """,
 )
 
@@ -182,11 +182,11 @@ _DEQUE: Final = command_group(
     Row("list", "Print the items from left to right.", lambda deque, call: call.lines(("value",), zip(deque))),
     _LENGTH,
     epilog="""\
-  zkv-client deque append todo a b c --maxlen 100
-  zkv-client deque get todo -1                   todo, -1, c
-  zkv-client deque remove todo b
-  zkv-client deque trim todo -10                 keep the last ten items
-  while item=$(zkv-client deque pop todo --left --wait 5 --raw); do echo "$item"; done
+  zkv deque append todo a b c --maxlen 100
+  zkv deque get todo -1                          todo, -1, c
+  zkv deque remove todo b
+  zkv deque trim todo -10                        keep the last ten items
+  while item=$(zkv deque pop todo --left --wait 5 --raw); do echo "$item"; done
 
 A VALUE of - is read from standard input. Indices start at 0, and negative ones count from the right end.
 """,
@@ -226,9 +226,9 @@ _SET: Final = command_group(
     Row("list", "Print the members in order.", lambda set_, call: call.lines(("member",), zip(set_))),
     _LENGTH,
     epilog="""\
-  zkv-client set add tags sale new
-  zkv-client set contains tags sale              yes
-  zkv-client set add seen 42 --type int --if-absent && echo first time
+  zkv set add tags sale new
+  zkv set contains tags sale                     yes
+  zkv set add seen 42 --type int --if-absent && echo first time
 """,
 )
 
@@ -317,10 +317,10 @@ _SORTED_SET: Final = command_group(
     _RANGE._replace(name="list", summary="The same as range."),
     _LENGTH,
     epilog="""\
-  zkv-client sorted-set add board ada 30 --if-greater
-  zkv-client sorted-set incr board ada -5        board, ada, 25
-  zkv-client sorted-set range board --reverse --limit 10
-  zkv-client sorted-set pop board --wait 5 --raw     print only the member
+  zkv sorted-set add board ada 30 --if-greater
+  zkv sorted-set incr board ada -5               board, ada, 25
+  zkv sorted-set range board --reverse --limit 10
+  zkv sorted-set pop board --wait 5 --raw            print only the member
 """,
 )
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 @operation("""\
-  zkv-client touch session:7 --ttl 60            expire the key one minute from now
+  zkv touch session:7 --ttl 60                   expire the key one minute from now
 """)
 @key_argument
 @ttl_option(required=True, help="Expire the key this long from now.")
@@ -32,7 +32,7 @@ def touch(ctx: click.Context, /, key: str, ttl_s: float, ack: AckLevel | None, *
 
 
 @operation("""\
-  zkv-client persist session:7                   keep the key until it is deleted
+  zkv persist session:7                          keep the key until it is deleted
 """)
 @key_argument
 @ack_option
@@ -49,9 +49,9 @@ def persist(ctx: click.Context, /, key: str, ack: AckLevel | None, **options: An
 
 
 @operation("""\
-  zkv-client ttl session:7                       session:7, 59.998 s
-  zkv-client ttl key1                            key1, never expires
-  zkv-client ttl session:7 --json | jq .ttl_s    seconds, or null
+  zkv ttl session:7                              session:7, 59.998 s
+  zkv ttl key1                                   key1, never expires
+  zkv ttl session:7 --json | jq .ttl_s           seconds, or null
 """)
 @key_argument
 def ttl(ctx: click.Context, /, key: str, **options: Any) -> None:

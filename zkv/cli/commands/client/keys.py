@@ -36,18 +36,18 @@ _MISSING: Final = object()
 
 
 @operation("""\
-  zkv-client put key1 value1
-  zkv-client put visits 5 --type int             store a number, which incr can change
-  zkv-client put user:42 '{"name": "Ada"}' --type json
-  zkv-client put leader host1 --if-absent        exit status 5 if the key exists
-  zkv-client put key1 new --if-version 567453553048682497
-  zkv-client put session:7 ada --ttl 60          expire the key after a minute
-  zkv-client put session:7 bob --keep-ttl        replace the value, but not the expiry
-  zkv-client put --tuple "('events:ada', 17)" login
-  zkv-client put photo - < photo.png             store standard input, byte for byte
-  make report | zkv-client put report -
-  zkv-client put key1 -- --value                 store a value that starts with a dash
-  zkv-client --put key1 --val value1             another spelling of this command
+  zkv put key1 value1
+  zkv put visits 5 --type int                    store a number, which incr can change
+  zkv put user:42 '{"name": "Ada"}' --type json
+  zkv put leader host1 --if-absent               exit status 5 if the key exists
+  zkv put key1 new --if-version 567453553048682497
+  zkv put session:7 ada --ttl 60                 expire the key after a minute
+  zkv put session:7 bob --keep-ttl               replace the value, but not the expiry
+  zkv put --tuple "('events:ada', 17)" login
+  zkv put photo - < photo.png                    store standard input, byte for byte
+  make report | zkv put report -
+  zkv put key1 -- --value                        store a value that starts with a dash
+  zkv --put key1 --val value1                    another spelling of this command
 """)
 @key_argument
 @click.argument("value")
@@ -102,11 +102,11 @@ def put(
 
 
 @operation("""\
-  zkv-client get key1 --verbose                  key1, value1, server1, str, version 567453553048682497
-  zkv-client cas key1 new --version 567453553048682497
-  zkv-client cas key1 first --version 0          if the key does not exist
-  zkv-client cas key1 - --version "$v" < file    the value is standard input
-  v=$(zkv-client get key1 --json | jq -r .version_str)
+  zkv get key1 --verbose                         key1, value1, server1, str, version 567453553048682497
+  zkv cas key1 new --version 567453553048682497
+  zkv cas key1 first --version 0                 if the key does not exist
+  zkv cas key1 - --version "$v" < file           the value is standard input
+  v=$(zkv get key1 --json | jq -r .version_str)
 
 Versions exceed 2^53, so jq and JavaScript round the number `version`. Use the string `version_str`.
 """)
@@ -142,12 +142,12 @@ def _version_mismatch(version: int | None) -> str:
 
 
 @operation("""\
-  zkv-client get key1                            key1, value1, server1
-  zkv-client get key1 --verbose                  key1, value1, server1, str, version 567453553048682497
-  zkv-client get key1 --read any                 read from any in-sync replica
-  zkv-client get photo --raw > photo.png         print only the value, byte for byte
-  zkv-client --get key1                          another spelling of this command
-  if color=$(zkv-client get color --raw); then   exit status 1 if the key does not exist
+  zkv get key1                                   key1, value1, server1
+  zkv get key1 --verbose                         key1, value1, server1, str, version 567453553048682497
+  zkv get key1 --read any                        read from any in-sync replica
+  zkv get photo --raw > photo.png                print only the value, byte for byte
+  zkv --get key1                                 another spelling of this command
+  if color=$(zkv get color --raw); then          exit status 1 if the key does not exist
 """)
 @key_argument
 @verbose_option
@@ -165,9 +165,9 @@ def get(ctx: click.Context, /, key: str, verbose: bool, read: ReadMode | None, *
 
 
 @operation("""\
-  zkv-client getset shift night                  shift, day
-  zkv-client getset round 2 --type int
-  old=$(zkv-client getset shift day --raw)       print only the previous value, if there was one
+  zkv getset shift night                         shift, day
+  zkv getset round 2 --type int
+  old=$(zkv getset shift day --raw)              print only the previous value, if there was one
 """)
 @key_argument
 @click.argument("value")
@@ -192,13 +192,13 @@ def getset(
 
 
 @operation("""\
-  zkv-client incr visits                         visits, 1
-  zkv-client incr visits 10                      visits, 11
-  zkv-client incr visits -1                      visits, 10
-  zkv-client incr balance 0.5
-  zkv-client incr logins:ada --ttl 60            the counter expires a minute after its first increment
-  zkv-client incr stock -1 --if-present          exit status 5 if the key does not exist
-  number=$(zkv-client incr visits --raw)         print only the new value
+  zkv incr visits                                visits, 1
+  zkv incr visits 10                             visits, 11
+  zkv incr visits -1                             visits, 10
+  zkv incr balance 0.5
+  zkv incr logins:ada --ttl 60                   the counter expires a minute after its first increment
+  zkv incr stock -1 --if-present                 exit status 5 if the key does not exist
+  number=$(zkv incr visits --raw)                print only the new value
 """)
 @key_argument
 @click.argument("by", type=Number(), default=1)
@@ -234,9 +234,9 @@ def incr(
 
 
 @operation("""\
-  zkv-client append log "one "                   log, 4
-  zkv-client append log two                      log, 7
-  date | zkv-client append log -                 log, 39
+  zkv append log "one "                          log, 4
+  zkv append log two                             log, 7
+  date | zkv append log -                        log, 39
 """)
 @key_argument
 @click.argument("piece")
@@ -261,8 +261,8 @@ def append(ctx: click.Context, /, key: str, piece: str, kind: str, ack: AckLevel
 
 
 @operation("""\
-  zkv-client delete key1                         exit status 1 if the key does not exist
-  zkv-client delete key1 --if-version 567453553048682497
+  zkv delete key1                                exit status 1 if the key does not exist
+  zkv delete key1 --if-version 567453553048682497
 """)
 @key_argument
 @version_option("--if-version", help="Delete only if the key has this version.")
@@ -286,8 +286,8 @@ def delete(ctx: click.Context, /, key: str, if_version: int | None, ack: AckLeve
 
 
 @operation("""\
-  zkv-client exists key1                         yes
-  zkv-client exists key1 > /dev/null 2>&1 || zkv-client put key1 value1
+  zkv exists key1                                yes
+  zkv exists key1 > /dev/null 2>&1 || zkv put key1 value1
 """)
 @key_argument
 def exists(ctx: click.Context, /, key: str, **options: Any) -> None:
@@ -303,8 +303,8 @@ def exists(ctx: click.Context, /, key: str, **options: Any) -> None:
 
 
 @operation("""\
-  zkv-client kind key1                           key1, value
-  zkv-client kind tags --raw                     value, hash, deque, set, sorted set, stream or queue
+  zkv kind key1                                  key1, value
+  zkv kind tags --raw                            value, hash, deque, set, sorted set, stream or queue
 """)
 @key_argument
 @raw_option

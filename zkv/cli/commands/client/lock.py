@@ -1,4 +1,4 @@
-"""Run a command while holding a lock. `zkv-client lock` imports this module once it has acquired the lock.
+"""Run a command while holding a lock. `zkv lock` imports this module once it has acquired the lock.
 
 A background thread renews the lock while the main thread waits for the command. If no renewal succeeds within the TTL,
 measured by this process's clock, the lock counts as lost even if no other client has acquired it.

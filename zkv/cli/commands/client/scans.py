@@ -41,12 +41,12 @@ def parse_prefix(context: ClientContext, prefix: str, of_bytes: bool) -> Key:
 
 
 @operation("""\
-  zkv-client keys                                list all keys, one per line, in no particular order
-  zkv-client keys user:                          list the keys that start with user:
-  zkv-client keys user: --count                  count them
-  zkv-client keys --tuple                        list all tuple keys
-  zkv-client keys --json                         print one object per key
-  zkv-client keys tmp: | zkv-client mdelete --stdin
+  zkv keys                                       list all keys, one per line, in no particular order
+  zkv keys user:                                 list the keys that start with user:
+  zkv keys user: --count                         count them
+  zkv keys --tuple                               list all tuple keys
+  zkv keys --json                                print one object per key
+  zkv keys tmp: | zkv mdelete --stdin
 
 Each key takes one line. A key is quoted if it is empty, starts or ends with a space, has unprintable characters,
 or looks quoted itself: a string as in bash, $'a\\nb', and bytes as in Python, b'\\xff'.
@@ -107,12 +107,12 @@ def _note_tuple_keys(kv: Client, start: Key) -> None:
 
 
 @operation("""\
-  zkv-client scan                                print all string keys and values, in no particular order
-  zkv-client scan --bytes                        print the bytes keys; otherwise stderr has their number
-  zkv-client scan user:                          print the keys that start with user:
-  zkv-client scan user: --json > users.jsonl     objects with key, value, version, version_str and server
-  zkv-client scan events:ada --tuple             print the tuple keys of the partition events:ada
-  zkv-client scan user: --keys-only              the same as `zkv-client keys`
+  zkv scan                                       print all string keys and values, in no particular order
+  zkv scan --bytes                               print the bytes keys; otherwise stderr has their number
+  zkv scan user:                                 print the keys that start with user:
+  zkv scan user: --json > users.jsonl            objects with key, value, version, version_str and server
+  zkv scan events:ada --tuple                    print the tuple keys of the partition events:ada
+  zkv scan user: --keys-only                     the same as `zkv keys`
 """)
 @prefix_argument
 @click.option("--keys-only", is_flag=True, help="Do not fetch or print the values.")
@@ -159,10 +159,10 @@ def _parse_bound(_: click.Context, __: click.Parameter, text: str | None) -> tup
 
 
 @operation("""\
-  zkv-client range events:ada                    print the partition events:ada in key order
-  zkv-client range events:ada --reverse --limit 20
-  zkv-client range events:ada --start 100 --stop 200
-  zkv-client range "('orders', 2026)" --start "(12, 24)"
+  zkv range events:ada                           print the partition events:ada in key order
+  zkv range events:ada --reverse --limit 20
+  zkv range events:ada --start 100 --stop 200
+  zkv range "('orders', 2026)" --start "(12, 24)"
 
 PREFIX is a partition or a tuple. A BOUND is the element that follows PREFIX, or a tuple of several. It is a number
 if it looks like one, so write the string 17 as "('17',)".
@@ -208,8 +208,8 @@ def _range_entries(
 
 
 @operation("""\
-  zkv-client count                               count all string keys
-  zkv-client count user:                         count the keys that start with user:
+  zkv count                                      count all string keys
+  zkv count user:                                count the keys that start with user:
 """)
 @prefix_argument
 @bytes_option
@@ -232,9 +232,9 @@ def _show_count(context: ClientContext, kv: Client, prefix: Key) -> None:
 
 
 @operation("""\
-  zkv-client watch                               put, key1, value1; delete, key1; expire, session:7; …
-  zkv-client watch user: --json                  objects with event, key, value, version and version_str
-  zkv-client watch job: --count 1 && make        continue after the first change
+  zkv watch                                      put, key1, value1; delete, key1; expire, session:7; …
+  zkv watch user: --json                         objects with event, key, value, version and version_str
+  zkv watch job: --count 1 && make               continue after the first change
 """)
 @prefix_argument
 @click.option("--count", "limit", type=click.IntRange(min=1), metavar="N", help="Exit after this many events.")

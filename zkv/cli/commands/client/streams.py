@@ -182,12 +182,12 @@ COMMAND: Final = command_group(
         (click.Argument(["group"]),),
     ),
     epilog="""\
-  zkv-client stream add chat hello --max-age 3600     1700000000000-0
-  zkv-client stream follow chat --after 1700000000000-0
-  zkv-client stream follow chat --from-start --json | jq .value
-  zkv-client stream read chat --reverse --limit 10
-  zkv-client stream trim chat --maxlen 1000
-  zkv-client stream groups orders
+  zkv stream add chat hello --max-age 3600            1700000000000-0
+  zkv stream follow chat --after 1700000000000-0
+  zkv stream follow chat --from-start --json | jq .value
+  zkv stream read chat --reverse --limit 10
+  zkv stream trim chat --maxlen 1000
+  zkv stream groups orders
 """,
     statuses=_STATUSES,
 )

@@ -30,9 +30,9 @@ STDIO: Final = "-"
 
 
 @operation("""\
-  zkv-client export keys.jsonl                   write all keys of all namespaces
-  zkv-client export --prefix user: | jq .value   write to standard output
-  zkv-client export --namespace shop | zkv-client import - --namespace staging
+  zkv export keys.jsonl                          write all keys of all namespaces
+  zkv export --prefix user: | jq .value          write to standard output
+  zkv export --namespace shop | zkv import - --namespace staging
 
 FILE is replaced only when the export is complete, and has mode 0600. An export is not a snapshot: a key that
 changes meanwhile appears in its old or its new state. A large collection takes several lines.
@@ -111,11 +111,11 @@ def _delimiter(_: click.Context, __: click.Parameter, value: str | None) -> str 
 
 
 @operation("""\
-  zkv-client import keys.jsonl                   lines of `zkv export`, or such as {"key": "a", "value": 1}
-  zkv-client import products.csv                 the first column is the key, and the second is the value
-  zkv-client import products.csv --dry-run       print what would be stored
-  zkv-client import products.csv --key-column sku --as-dict --key-prefix product:
-  zkv-client import redis://localhost:6379/0     copy a Redis database; needs zkv[redis]
+  zkv import keys.jsonl                          lines of `zkv export`, or such as {"key": "a", "value": 1}
+  zkv import products.csv                        the first column is the key, and the second is the value
+  zkv import products.csv --dry-run              print what would be stored
+  zkv import products.csv --key-column sku --as-dict --key-prefix product:
+  zkv import redis://localhost:6379/0            copy a Redis database; needs zkv[redis]
 
 The whole source is checked before the first write, which needs temporary disk space in TMPDIR. Existing keys are
 overwritten, and entries that have expired are skipped. An import that stops early reports how many keys it wrote,

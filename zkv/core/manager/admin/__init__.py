@@ -1,6 +1,6 @@
 """Operator commands, and the status that the manager reports.
 
-- `commands`: the commands of `zkv-admin`, such as drain and rebalance.
+- `commands`: the commands of `zkv admin`, such as drain and rebalance.
 - `loss_commands`: those that reset lost shards, or adopt stale copies of them.
 - `user_commands`: those that read and change the table of users.
 - `namespace_commands`: those that change the policies of namespaces.

@@ -1,4 +1,4 @@
-"""Build the description of nodes and shards that `zkv-admin status --json` prints."""
+"""Build the description of nodes and shards that `zkv status --json` prints."""
 
 from __future__ import annotations
 

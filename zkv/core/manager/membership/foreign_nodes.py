@@ -68,7 +68,7 @@ class ForeignNodes:
         names = ", ".join(f"{cluster:016x}" for cluster in sorted(self.claims))
         return (
             f"this manager has no state, and nodes of {len(self.claims)} clusters are contacting it: {names}. Stop the "
-            "nodes of all but one cluster and restart the manager, or create a new cluster with zkv-manager --founding"
+            "nodes of all but one cluster and restart the manager, or create a new cluster with zkv manager --founding"
         )
 
     def record_node(self, boot: int) -> None:

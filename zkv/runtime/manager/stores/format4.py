@@ -4,7 +4,7 @@ Invariant: the file holds either the complete old state or the complete new stat
 transaction, so a crash or a full disk leaves format 4 in place, and the next start repeats the migration.
 
 Format 4 does not record a member's network stack, so the manager cannot prove such a member dead by probing its port
-(SAFETY 32). An operator removes it with `zkv-admin declare-dead`.
+(SAFETY 32). An operator removes it with `zkv admin declare-dead`.
 """
 
 from __future__ import annotations
