@@ -1,4 +1,4 @@
-"""What fitted into a node of a release fits after the upgrade: nothing is evicted, and writes are still accepted."""
+"""What fitted into a node of the last release still fits: nothing is evicted, and writes are accepted."""
 
 import json
 import subprocess
@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.compat.releases import RELEASES, is_available, source_of
+from tests.compat.releases import LAST, is_available, source_of
 from tests.compat.support import WAIT_S
 from tests.process.support import STEADY, environment
 from zkv import LocalCluster
@@ -38,13 +38,11 @@ with LocalCluster(**options) as cluster:
 """Fills a node to 87.5% of its limit. Eviction begins at 88%, and refusals at 90%."""
 
 
-@pytest.mark.parametrize("release", RELEASES[3:])
-def test_nearly_full_node_of_a_release_neither_refuses_nor_evicts(release, tmp_path):
-    if not is_available(release):
-        pytest.skip("needs git history and click 8.4")
+@pytest.mark.skipif(not is_available(LAST), reason="needs git history")
+def test_nearly_full_node_of_a_release_neither_refuses_nor_evicts(tmp_path):
     options = {"nodes": 1, "shards": 16, "memory_limit": 2 * 2**20, "data_dir": str(tmp_path / "data"), **STEADY}
     line = [sys.executable, "-P", "-c", FILL, json.dumps([options, NAMESPACES])]
-    variables = environment(PYTHONPATH=str(source_of(release)))
+    variables = environment(PYTHONPATH=str(source_of(LAST)))
     counts = json.loads(subprocess.check_output(line, env=variables, timeout=3 * WAIT_S))
     assert min(counts) > 2000
 

@@ -1,10 +1,10 @@
-"""Writes the fixtures and the interface snapshot of one version of zkv into `fixtures/NAME`.
+"""Writes the fixtures of one version of zkv into `fixtures/NAME`.
 
     python -m tests.compat.write_fixtures COMMIT               a commit; NAME is COMMIT
     python -m tests.compat.write_fixtures --working-tree NAME  the working tree
 
 The script runs itself again with that version first on the module path, so that version writes every file. It refuses
-to replace existing fixtures; with --interface it rewrites only the interface snapshot.
+to replace existing fixtures.
 """
 
 import argparse
@@ -17,12 +17,20 @@ import tempfile
 import time
 from base64 import b64decode
 from contextlib import chdir
-from importlib.util import find_spec
 from pathlib import Path
 
 import msgpack
 
-from tests.compat import contents, interface, tenant_data, write_data_types
+from tests.compat import (
+    attribute_data,
+    contents,
+    gateway_data,
+    outage_data,
+    schedule_data,
+    tenant_data,
+    wal_contents,
+    write_data_types,
+)
 from tests.compat.releases import ROOT, extract
 from tests.compat.support import (
     FIXTURES,
@@ -35,6 +43,12 @@ from tests.compat.support import (
     set_origin,
     write_json,
 )
+from tests.support.processes import Children
+from tests.support.services import start_etcd
+from zkv import Client, LocalCluster
+from zkv.codecs import PickleCodec
+from zkv.launcher.remote.data_locations import DataLocations
+from zkv.launcher.spec import Remote
 
 
 def store_values(kv):
@@ -85,74 +99,47 @@ def manager_view(endpoint):
 
 
 def write_cluster(target, scratch):
-    """Write a dump and the state of a cluster that has replaced a node: a run directory, or else the manager's file."""
-    from zkv import Client, LocalCluster
-
-    is_durable, has_collections = hasattr(Client, "queue"), hasattr(Client, "transact")
-    has_sets = hasattr(Client, "kind")
+    """Write a dump, an export and the run directory of a cluster that has replaced a node."""
     run_dir = scratch / "run"
-    options = {"secure": True, "data_dir": run_dir / "data"} if is_durable else {}
-    options |= {"shards": contents.SHARDS, "zones": ["a", "b", "c"], "weights": [1, 1, 2], "tombstone_ms": 70_000}
+    options = {"secure": True, "data_dir": run_dir / "data", "shards": contents.SHARDS, "tombstone_ms": 70_000}
+    options |= {"zones": ["a", "b", "c"], "weights": [1, 1, 2]}
     with LocalCluster(3, 2, run_dir=run_dir, manager_restart=False, **options) as cluster:
-        if is_durable:
-            from zkv.codecs import PickleCodec
-
-            os.environ["ZKV_SECRET_FILE"] = str(run_dir / "data" / "secret")
-        with cluster.client(**({"codec": PickleCodec()} if is_durable else {})) as kv:
+        os.environ["ZKV_SECRET_FILE"] = str(run_dir / "data" / "secret")
+        with cluster.client(codec=PickleCodec()) as kv:
             facts = store_values(kv)
-            if has_collections:  # before the move, so that the WALs have both written and backfilled collections
-                write_data_types.store_collections(kv)
-            if has_sets:
-                facts["sets"] = True
-                write_data_types.store_sets_and_gaps(kv)
-                facts["streams"] = write_data_types.store_streams(kv)
-                write_data_types.store_delayed_jobs(kv)
+            # These precede the move, so that the WALs have both written and backfilled collections.
+            write_data_types.store_collections(kv)
+            facts["sets"] = True
+            write_data_types.store_sets_and_gaps(kv)
+            facts["streams"] = write_data_types.store_streams(kv)
+            write_data_types.store_delayed_jobs(kv)
             cluster.add()
             cluster.drain("server1")
             cluster.wait_healthy()
-            if is_durable:
-                facts["jobs"] = store_recipes(kv)
-            if has_collections:
-                write_data_types.store_suffixes(kv)
-                facts["retries"] = write_data_types.store_retries(kv)
-                with cluster.client(namespace=contents.NAMESPACE) as shop:
-                    write_data_types.store_namespace(shop)
-            if find_spec("zkv.gateway"):
-                from tests.compat import gateway_data
-
-                with gateway_data.connected(cluster.manager, cluster.secret) as ask:
-                    facts["gateway"] = gateway_data.store(ask)
+            facts["jobs"] = store_recipes(kv)
+            write_data_types.store_suffixes(kv)
+            facts["retries"] = write_data_types.store_retries(kv)
+            with cluster.client(namespace=contents.NAMESPACE) as shop:
+                write_data_types.store_namespace(shop)
+            with gateway_data.connected(cluster.manager, cluster.secret) as ask:
+                facts["gateway"] = gateway_data.store(ask)
             facts["version"] = kv.entry("overwritten").version
             kv.put("expired", "soon", ttl_s=2)
         cli("admin", "dump", target / "dump.zkv", "--manager", cluster.manager)
         facts["manager"] = manager_view(cluster.manager)
-        if has_collections:
-            cli("client", "export", target / "export.jsonl", "--manager", cluster.manager)
-            write_data_types.leave_transactions_open(cluster)
-        if not is_durable:  # this launcher deletes the state when it stops
-            cluster.kill("manager", signal="TERM")
-            deadline_s = time.monotonic() + WAIT_S
-            while cluster.status()["manager"]["up"]:
-                assert time.monotonic() < deadline_s, "the manager did not stop"
-                time.sleep(0.05)
-            shutil.copytree(run_dir / "state", target / "manager")
-    if is_durable:
-        cli("admin", "secret", "client", target / "client-secret")
-        del os.environ["ZKV_SECRET_FILE"]
-        copy_run_directory(run_dir, target)
-    if has_collections:
-        from tests.compat import wal_contents
-
-        found = wal_contents.open_transactions(target / "run")
-        expected = wal_contents.OPEN_TRANSACTIONS[has_sets:]  # since 0.3, the home finishes a committed intent itself
-        assert found == expected, f"the nodes have resolved a transaction, so try again: {found}"
+        cli("client", "export", target / "export.jsonl", "--manager", cluster.manager)
+        write_data_types.leave_transactions_open(cluster)
+    cli("admin", "secret", "client", target / "client-secret")
+    del os.environ["ZKV_SECRET_FILE"]
+    copy_run_directory(run_dir, target)
+    found = wal_contents.open_transactions(target / "run")
+    expected = wal_contents.OPEN_TRANSACTIONS[1:]  # the home finishes a committed intent itself
+    assert found == expected, f"the nodes have resolved a transaction, so try again: {found}"
     write_json(target / "facts.json", facts)
 
 
 def write_users(target, scratch):
     """Write a run directory with users, a removal and no shared secrets, and the files of its clients."""
-    from zkv import LocalCluster
-
     run_dir = scratch / "users"
     target.mkdir()
     with LocalCluster(2, 2, shards=4, secure=True, run_dir=run_dir, data_dir=run_dir / "data") as cluster:
@@ -169,9 +156,7 @@ def write_users(target, scratch):
 
 
 def write_tenants(target, scratch):
-    """Write what 0.4 added: a run directory with quotas and a grant in braces, its dump, its export and its backups."""
-    from zkv import LocalCluster
-
+    """Write a run directory with quotas and a grant in braces, its dump, its export and its backups."""
     run_dir = scratch / "tenants"
     target.mkdir()
     with LocalCluster(2, 2, shards=4, secure=True, run_dir=run_dir, data_dir=run_dir / "data") as cluster:
@@ -199,10 +184,7 @@ def write_tenants(target, scratch):
 
 
 def write_outage(target, scratch):
-    """Write what 0.5 added: a run directory with stale copies and missing nodes, and files with `outage_data`."""
-    from tests.compat import outage_data
-    from zkv import LocalCluster
-
+    """Write a run directory with stale copies and missing nodes, and files with `outage_data`."""
     run_dir = scratch / "outage"
     target.mkdir()
     with LocalCluster(3, 2, shards=4, run_dir=run_dir, data_dir=run_dir / "data") as cluster:
@@ -238,9 +220,7 @@ def write_outage(target, scratch):
 
 
 def write_catch_up(target, scratch):
-    """Write what 0.6 added: the WAL of server1, which has returned and was sent only what it had missed."""
-    from zkv import LocalCluster
-
+    """Write the WAL of server1, which has returned and was sent only what it had missed."""
     run_dir = scratch / "catch-up"
     with LocalCluster(2, 2, shards=2, run_dir=run_dir, data_dir=run_dir / "data", manager_restart=False) as cluster:
         with cluster.client(timeout_s=WAIT_S) as kv:
@@ -259,11 +239,7 @@ def write_catch_up(target, scratch):
 
 
 def write_resharded(target, scratch):
-    """Write what 0.6 added: a resharded directory that `last-start.json` names, and files with `attribute_data`."""
-    from tests.compat import attribute_data
-    from zkv import LocalCluster
-    from zkv.codecs import PickleCodec
-
+    """Write a resharded directory that `last-start.json` names, and files with `attribute_data`."""
     run_dir = scratch / "resharded"
     target.mkdir()
     places = {"run_dir": run_dir, "data_dir": run_dir / "disk"}
@@ -291,10 +267,7 @@ def write_resharded(target, scratch):
 
 
 def write_schedules(target, scratch):
-    """Write what 0.7 added: a run directory and files with the periodic jobs of `schedule_data`."""
-    from tests.compat import schedule_data
-    from zkv import LocalCluster
-
+    """Write a run directory and files with the periodic jobs of `schedule_data`."""
     run_dir = scratch / "schedules"
     target.mkdir()
     with LocalCluster(2, 2, shards=4, run_dir=run_dir, data_dir=run_dir / "data") as cluster:
@@ -317,10 +290,6 @@ def copy_run_directory(run_dir, target, data_name="data"):
 
 def write_etcd(target):
     """Write the keys that a manager stores in etcd."""
-    from tests.support.processes import Children
-    from tests.support.services import start_etcd
-    from zkv import Client
-
     with Children() as children:
         url, _ = start_etcd(children, 1)
         flags = ["--bind=tcp://127.0.0.1:0", "--nodes=2", "--replicas=2", f"--shards={contents.SHARDS}", "--founding"]
@@ -338,15 +307,8 @@ def write_etcd(target):
 
 
 def write_places(target):
-    from zkv.local.plan import Remote
-
-    try:
-        from zkv.launcher.remote.data_locations import DataLocations as Places
-    except ModuleNotFoundError:
-        from zkv.remote.places import Places
-
     remote = Remote("ssh:/etc/zkv/hosts", "/opt/zkv/bin/python", "", "/srv/zkv", ["-i", "key"])
-    Places(remote, "0a1b2c3d", {"server1": "host1", "server2": "host2"}, ["/srv/zkv/99887766"]).write(target)
+    DataLocations(remote, "0a1b2c3d", {"server1": "host1", "server2": "host2"}, ["/srv/zkv/99887766"]).write(target)
 
 
 def check_anonymous(target, scratch):
@@ -359,56 +321,47 @@ def check_anonymous(target, scratch):
 
 
 def write_all(target):
-    from zkv import LocalCluster, __version__
-
     with tempfile.TemporaryDirectory() as scratch:
         write_cluster(target, Path(scratch))
-        if hasattr(LocalCluster, "add_user"):
-            write_users(target / "users", Path(scratch))
-        if hasattr(LocalCluster, "set_namespace"):
-            write_tenants(target / "tenants", Path(scratch))
-        if (version := tuple(map(int, __version__.split(".")[:2]))) >= (0, 5):
-            write_outage(target / "outage", Path(scratch))
-        if version >= (0, 6):
-            write_catch_up(target / "catch-up", Path(scratch))
-            write_resharded(target / "resharded", Path(scratch))
-        if version >= (0, 7):
-            write_schedules(target / "schedules", Path(scratch))
-    if (target / "run").exists():  # these features are as old as data directories
-        write_etcd(target)
-        write_places(target)
-        for name in ("places.json", "run/data/plan.json"):
-            set_origin(target / name, "/srv/zkv/data", 1, "host1")
+        write_users(target / "users", Path(scratch))
+        write_tenants(target / "tenants", Path(scratch))
+        write_outage(target / "outage", Path(scratch))
+        write_catch_up(target / "catch-up", Path(scratch))
+        write_resharded(target / "resharded", Path(scratch))
+        write_schedules(target / "schedules", Path(scratch))
+    write_etcd(target)
+    write_places(target)
+    for name in ("places.json", "run/data/plan.json"):
+        set_origin(target / name, "/srv/zkv/data", 1, "host1")
     check_anonymous(target, scratch)
+
+
+def environment_for(source, home):
+    """Return an environment that imports zkv from `source`, and in which no cluster of the developer is found."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("ZKV_")}
+    environment["SLURMD_NODENAME"] = "host1"  # nodes record the name of their host, and prefer this to the real one
+    return environment | {"PYTHONPATH": f"{source}{os.pathsep}{ROOT}", "HOME": str(home)}
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("name", metavar="COMMIT|NAME")
     parser.add_argument("--working-tree", action="store_true", help="use the working tree instead of a commit")
-    parser.add_argument("--interface", action="store_true", help="rewrite only the interface snapshot")
     parser.add_argument("--into", type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.into:
         write_all(arguments.into)
         return
     target = FIXTURES / arguments.name
-    if target.exists() != arguments.interface:
-        parser.error(f"{target} exists: choose another name" if target.exists() else f"{target} does not exist")
+    if target.exists():
+        parser.error(f"{target} exists: choose another name")
     with tempfile.TemporaryDirectory() as scratch:
         source = ROOT if arguments.working_tree else extract(arguments.name, Path(scratch, "source"))
-        if not arguments.working_tree:
-            show = ["git", "-C", ROOT, "show", f"{arguments.name}:setup.cfg"]
-            (source / "setup.cfg").write_bytes(subprocess.check_output(show))
         written = Path(scratch, "fixtures")
         written.mkdir()
-        if not arguments.interface:
-            command = [sys.executable, "-P", "-m", __spec__.name, arguments.name, "--into", written]
-            # Nodes record the name of their host, and prefer this variable to the real name.
-            environment = interface.environment_for(source, scratch) | {"SLURMD_NODENAME": "host1"}
-            subprocess.run(command, env=environment, check=True)
-        write_json(written / "interface.json", interface.snapshot(source))
-        shutil.copytree(written, target, dirs_exist_ok=True)
+        command = [sys.executable, "-P", "-m", __spec__.name, arguments.name, "--into", written]
+        subprocess.run(command, env=environment_for(source, scratch), check=True)
+        shutil.copytree(written, target)
 
 
 if __name__ == "__main__":
