@@ -13,8 +13,10 @@ To make a release:
    each installed version of Python, or for those in `PYTHONS`.
 4. Upload `dist/*` with twine, and tag the commit. Before the first upload, check that the name is free on PyPI, set
    `project_urls` in `setup.cfg`, and change the README's install command.
-5. Run `python -m tests.compat.write_fixtures COMMIT`, add the commit to `RELEASES` and `UPGRADABLE` in
-   `tests/compat/releases.py`, and commit.
+5. Run `python -m tests.compat.write_fixtures COMMIT`, and enter the commit and its version in
+   `tests/compat/releases.py`. Set the next version and cluster version, delete the guards of the previous cluster
+   version, and begin CHANGELOG.md again. Upgrade steps that stored data still needs move to
+   `docs/operating/upgrading.md`.
 """
 
 from __future__ import annotations

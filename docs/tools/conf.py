@@ -82,7 +82,6 @@ NAVIGATION: Final = {
             "docs/reference/monitoring",
             "docs/reference/commands",
             "docs/reference/settings",
-            "docs/reference/upgrade-notes",
             "docs/benchmarks",
             "CHANGELOG",
         ],

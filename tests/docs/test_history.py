@@ -1,17 +1,19 @@
-"""The guide and the operating pages describe the present. Earlier releases belong in the upgrade notes."""
+"""The manual and the code describe the present. Only the page on upgrading and the migrations name earlier releases."""
 
 import re
-from itertools import pairwise
 
 import pytest
 
 from tests.docs.pages import ROOT
+from zkv import __version__
 
-CHANGELOG = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
-CURRENT, *EARLIER = dict.fromkeys(re.findall(r"(?m)^## (\d+\.\d+)", CHANGELOG))
-NUMBER = "|".join(map(re.escape, EARLIER))
+CURRENT = __version__.rpartition(".")[0]
+NUMBER = "|".join(rf"0\.{minor}" for minor in range(1, int(CURRENT.partition(".")[2])))
 UNIT = r"\s*(?:%|(?:s|ms|seconds?|percent|times|[KMG]iB)\b)"
 RELEASE = re.compile(rf"(?<![\d.])(?:{NUMBER})(?:\.\d+)?(?!\.?\d|{UNIT})")
+RELEASE_IN_CODE = re.compile(
+    rf"(?i)\b(?:zkv|releases?|before|since) (?:{NUMBER})(?!\d|{UNIT})|\b(?:earlier|older) releases?\b"
+)
 CODE = re.compile(r"(?ms)^```.*?^```$|`[^`]+`")
 
 
@@ -21,19 +23,21 @@ def releases_in(text):
 
 
 def test_guides_and_operating_pages_name_no_earlier_release():
-    pages = [*ROOT.glob("docs/guide/*.md"), *ROOT.glob("docs/operating/*.md")]
+    pages = {*ROOT.glob("docs/guide/*.md"), *ROOT.glob("docs/operating/*.md")} - {ROOT / "docs/operating/upgrading.md"}
     named = {page.name: found for page in pages if (found := releases_in(page.read_text(encoding="utf-8")))}
-    assert not named, "move these sentences to upgrade-notes.md; write other numbers with a unit or as code"
+    assert not named, "move these sentences to upgrading.md; write other numbers with a unit or as code"
 
 
-def test_upgrade_notes_lead_from_each_release_to_the_current_one():
-    notes = (ROOT / "docs/reference/upgrade-notes.md").read_text(encoding="utf-8")
-    links = []
-    for newer, older in pairwise([CURRENT, *EARLIER]):
-        assert f"\n## From {older} to {newer}\n" in notes
-        anchor = f"from-{older}-to-{newer}".replace(".", "")
-        links.insert(0, f"[{older} to {newer}](#{anchor})")
-        assert f"\n|{older}|{', '.join(links)}|\n" in notes
+def test_only_the_migrations_name_an_earlier_release():
+    files = {*ROOT.glob("zkv/**/*.py"), *ROOT.glob("zkv/**/*.lua")} - set(ROOT.glob("zkv/migrations/**/*.py"))
+    named = {str(file): RELEASE_IN_CODE.findall(file.read_text(encoding="utf-8")) for file in files}
+    assert {file: found for file, found in named.items() if found} == {}
+
+
+def test_changelog_describes_only_the_coming_release_and_begins_with_the_steps():
+    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    assert re.findall(r"(?m)^## (\S+)", changelog) == [__version__]
+    assert re.findall(r"(?m)^### (.+)", changelog)[0] == "What you must do"
 
 
 @pytest.mark.parametrize("text", ["It needs zkv\n0.4.", "a 0.1 server", "before 0.3.0, it", "## Working with v0.2"])
