@@ -14,7 +14,6 @@ watch_ids   the id of a watch, and the name of its pin
 cached_reads the leases with which a client may answer reads from its memory
 dump_rounds the rounds in which a dump fixes its moment
 usage       the figures on memory and keys that monitoring tools ask a node for
-stand_ins   values that replace those headers for clients of zkv 0.1
 codegen     generation of the encoder and the validating decoder of a record
 addresses   how a core names the source or destination of a frame
 access      which role may send which message, and counts of rejected frames

@@ -62,7 +62,7 @@ _CONSUMER: Final = Struct("<QQQ")
 
 
 class StreamSummary(NamedTuple):
-    """What a stream knows besides its `StreamState`. Published messages and the streams of zkv 0.3 may lack it."""
+    """What a stream knows besides its `StreamState`. Published messages and some stored streams lack it."""
 
     removed: int = 0
     """The number of entries that have been trimmed or deleted."""

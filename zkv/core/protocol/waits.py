@@ -16,19 +16,18 @@ from zkv.core.protocol.collections import READS, VERBS, read_call
 from zkv.core.protocol.groups import GROUP_NAME_BYTES
 from zkv.core.protocol.wire import Malformed
 from zkv.core.settings import MAX_KEY_BYTES
+from zkv.migrations import retired
 
 ITEM: Final = 0
 """`[id, ITEM, key]` fires with True when it is the client's turn to pop from the collection.
 
 `[id, ITEM, key, group, only_new, most]` waits for a consumer group of a stream instead, and has the fields of a
-`GroupWait`. It also fires if the group is missing. It needs the feature `consumer-groups`.
+`GroupWait`. It also fires if the group is missing.
 """
 KEY: Final = 1
 """`[id, KEY, key, version, call or None]` fires when the key changes, with `[version, packed result of the call]`.
 
-A read of a missing stream also fires if a stream has ended after the id from which it reads. Without a call, the
-version of a missing key may be `~tombstone`, so that it also fires if the key has a later tombstone. Only clients of
-zkv 0.4 send that.
+A read of a missing stream also fires if a stream has ended after the id from which it reads.
 
 A call that reads the entries of a stream does not fire for a write that only changes the claims of a consumer group.
 """
@@ -110,6 +109,8 @@ def _read_interest(row: Any, shards: int) -> list[Any]:
     if kind == ITEM and not types:
         return [name, ITEM, key]
     if kind == KEY and types == [int, type(None)]:
+        if details[0] < 0:
+            raise Malformed(retired.NEGATIVE_VERSION)
         return [name, KEY, key, *details]
     if kind == ITEM and types == [bytes, bool, int]:
         wait = GroupWait(*details)

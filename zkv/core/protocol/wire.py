@@ -172,7 +172,7 @@ LONG: Final = frozenset(
 """Kinds whose frames may exceed `SHORT_BYTES`, because they list many shards, members or keys."""
 
 RELEASE_HELLO: Final = "release"
-"""A HELLO with the body `[RELEASE_HELLO, watermark]` releases a client's results. Older nodes only echo it."""
+"""A HELLO with the body `[RELEASE_HELLO, watermark]` releases a client's results."""
 
 # Values of `Request.ack`: when a write is acknowledged (SAFETY 27)
 ACK_DEFAULT: Final = 0
@@ -182,12 +182,13 @@ ACK_PRIMARY: Final = 2
 WATCH_NO_WAIT: Final = 2
 """As the `ack` of a WATCH: reply with the events of all acknowledged writes, and wait for no others."""
 WATCH_IDLE_POLL: Final = 3
+"""Retired: a node refuses a request with this `ack` (`zkv.migrations.old_requests`)."""
 SHARED_WAIT: Final = 4
 """As the `ack` of a client's WATCH or AWAIT: it is not sent, but waits through a POLL (`zkv.core.client.waits`)."""
 IDLE_POLL_MS: Final = 10_000.0
-"""How long the first attempt of a WATCH with the `ack` WATCH_IDLE_POLL waits. It does not prevent idle mode."""
+"""The longest time for which a node holds a POLL or an AWAIT. Neither prevents idle mode."""
 AWAIT_MARGIN_MS: Final = 50.0
-"""An AWAIT also waits for up to `IDLE_POLL_MS`, but is answered this long before its deadline."""
+"""An AWAIT is answered at least this long before its deadline."""
 ACK_LEVELS: Final = {"all": ACK_ALL, "primary": ACK_PRIMARY}
 
 # Scan modes: the two lowest bits of a SCAN's value. The other bits identify one scan of a client.
@@ -198,11 +199,9 @@ SCAN_FROZEN: Final = 2
 SCAN_COUNT: Final = 3
 SCAN_MODE_BITS: Final = 2
 FOR_DUMP: Final = 1 << 42
-"""Added to the value of a frozen scan by a dump that knows tuple keys and compares marks (SAFETY 49)."""
+"""Added to the value of a frozen scan by a dump, which needs the members of collections too (SAFETY 49)."""
 ANY_ORDER: Final = 1 << 43
 """Added to the value of a scan whose client begins a shard again if it gets the cursor 0. The node need not sort."""
-WITH_VERSIONS: Final = 1 << 44
-"""Added to SCAN_KEYS to get the versions of the keys too."""
 
 NOW: Final = 2**64 - 1
 """The token of a WATCH that starts at the present, without earlier events."""
@@ -212,7 +211,7 @@ DELETE_EVENT: Final = 1
 EXPIRE_EVENT: Final = 2
 EVICT_EVENT: Final = 3
 FOR_QUOTA: Final = 1
-"""In place of the watermark of an eviction: its cause is a quota, and not a full node (feature `quotas`)."""
+"""In place of the watermark of an eviction: its cause is a quota, and not a full node."""
 GARBAGE: Final = 2
 """In place of the watermark of a primary's own deletes: they remove garbage, and need no tombstones (SAFETY 51)."""
 

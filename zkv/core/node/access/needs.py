@@ -198,7 +198,7 @@ DECLARATIONS: Final[dict[int, Declaration]] = {
     **_declare(_ranges, "RANGE"),
     **_declare(_sizes, "SIZE"),
     **_declare(_scans, "SCAN"),
-    **_declare(_prefixes, "SURVEY POSITION BEGIN_FLUSH END_FLUSH"),
+    **_declare(_prefixes, "SURVEY BEGIN_FLUSH END_FLUSH"),
     **_declare(_watches, "WATCH"),
     **_declare(_poll, "POLL"),
     **_declare(_queue_lists, "QUEUES GROUPS USAGE"),

@@ -4,8 +4,7 @@ A position is a number in 8 bytes. That of an item which was inserted between tw
 Invariant: an item keeps its position for as long as it stays. An operation that takes several calls therefore names
 the *rest* of its items by their positions, and meets each item that stays once, whatever happens between the calls.
 
-Nodes of zkv 0.2 compute positions from the header's cursor, which is that of the first item. The verbs that they know
-leave no gaps.
+The header's cursor is the number in the position of the first item.
 """
 
 from __future__ import annotations

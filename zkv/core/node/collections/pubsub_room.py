@@ -69,7 +69,7 @@ def admit(state: NodeState, shard: int, key: Key, growth: int) -> int:
 
 
 def hasten_trimmer(state: NodeState, shard: int, key: Key) -> None:
-    """Make the trimmer visit a stream whose header was written under a higher limit, or by zkv 0.3."""
+    """Make the trimmer visit a stream whose header was written under a higher limit, or under none."""
     registry = state.storage.store.collections
     anchor = registry.live_anchor(shard, key)
     if anchor is not None and registry.trims.due_ms.get(anchor, inf) > state.cluster_ms + 2 * GRACE_MS:

@@ -2,7 +2,7 @@
 
 Nothing happens when a job becomes due. Each `take` moves the most urgent due jobs to READY, except those that were on
 their last attempt: a due job in the line LAST is a dead letter. The due time of a job in READY is when it became ready.
-It is 0 if that is unknown, as for the jobs that nodes without the feature `queue-views` have put there.
+A stored job may have 0 there, which means that the time is unknown.
 
 The verbs whose names end with `_with_cause` or `_with_causes` append the cause of the last failure to each job. A cause
 never outlives its job, and never describes an earlier failure than the last, whichever verbs the workers use.
@@ -153,7 +153,7 @@ def _ready_times(queue: Collection) -> list[int]:
 
 
 def get(queue: Collection, name: bytes, *, with_causes: bool = False) -> list[Any] | None:
-    """Return [index in `STATES`, claim, value, priority, tries, time until due as for `jobs`] of a job, or None."""
+    """Return [index in `STATES`, claim, value, priority, tries, milliseconds until due or None] of a job, or None."""
     job = job_lines.find(queue, name)
     if job is None:
         return None
@@ -163,12 +163,10 @@ def get(queue: Collection, name: bytes, *, with_causes: bool = False) -> list[An
     return [state, job.claim, value, job.priority, job.tries, _due_in_ms(job, now_ms), *cause]
 
 
-def jobs(
-    queue: Collection, state: int, after: bytes, most: int, *, with_causes: bool = False
-) -> tuple[list[list[Any]], bytes | None]:
+def jobs_with_causes(queue: Collection, state: int, after: bytes, most: int) -> tuple[list[list[Any]], bytes | None]:
     """Return the next jobs in one of `STATES`, and the position of the last, or None if there are no more.
 
-    A job is [id, value, priority, tries, milliseconds until its due time or None]. A past due time is negative.
+    A job is [id, value, priority, tries, milliseconds until its due time or None, cause]. A past due time is negative.
     """
     now_ms = queue.now_ms
     places: list[bytes] = []
@@ -183,7 +181,7 @@ def jobs(
     for low, high in intervals[first:]:
         start = max(low, after + b"\0") if low[:1] == after[:1] else low
         places += job_lines.select(queue, start, high, most + 1 - len(places))
-    found = _deliver(queue, places[:most], with_causes)
+    found = _deliver(queue, places[:most], with_causes=True)
     rows = [
         [name, value, job.priority, job.tries, _due_in_ms(job, now_ms), *cause] for name, job, value, cause in found
     ]
@@ -210,7 +208,7 @@ def dead(queue: Collection, skipped: int, most: int, *, with_causes: bool = Fals
     ]
 
 
-def page(queue: Collection, after: bytes, *, with_causes: bool = False) -> tuple[list[list[Any]], bytes | None]:
+def page_with_causes(queue: Collection, after: bytes) -> tuple[list[list[Any]], bytes | None]:
     """Return the next jobs in the order of the lines, as rows for `put`, and the position of the last, or None."""
     for line in (DELAYED, LAST, READY, TAKEN):
         start = max(line, after + b"\0")
@@ -220,7 +218,7 @@ def page(queue: Collection, after: bytes, *, with_causes: bool = False) -> tuple
         if not places:
             continue
         now_ms = queue.now_ms
-        found = _deliver(queue, places, with_causes)
+        found = _deliver(queue, places, with_causes=True)
         rows = []
         for name, job, value, cause in found:
             delay_ms = 0 if line == READY else max(0, job.due_ms - now_ms)
@@ -389,7 +387,5 @@ def done(queue: Collection, named: Claims, is_required: bool) -> list[bool]:
 
 
 get_with_cause: Final = partial(get, with_causes=True)
-jobs_with_causes: Final = partial(jobs, with_causes=True)
 dead_with_causes: Final = partial(dead, with_causes=True)
-page_with_causes: Final = partial(page, with_causes=True)
 put_with_causes: Final = put

@@ -24,7 +24,7 @@ _FORMAT: Final = 2
 _HEAD: Final = Struct(">BB16s")
 _STREAM: Final = Struct(">8s8s16s")
 _FLOOR: Final = Struct(">8sQ16s")
-_OLD_STREAM: Final = Struct(">8s16s")
+_STREAM_OF_FORMAT_1: Final = Struct(">8s16s")
 _UNKNOWN: Final = bytes(8)
 """Stands for the namespace of a stream that was listed in format 1."""
 _EARLIEST_TIME_MS: Final = 10**12
@@ -46,38 +46,36 @@ class StreamEnds:
     """The hashes of a namespace and a name -> the id, oldest first."""
     floors: dict[bytes, tuple[int, bytes]] = field(default_factory=dict)
     """The hash of a namespace -> a time that is later than its floor and its last change, and the floor."""
-    has_namespaces: bool = False
-    """False in format 1, in which the common floor is the highest id of all streams that have left the list."""
 
     @classmethod
     def unpacked(cls, value: bytes) -> Self:
         """Return the contents of a stored value of either format."""
-        if len(value) % _OLD_STREAM.size == STREAM_ID_BYTES:
-            rows = _OLD_STREAM.iter_unpack(value[STREAM_ID_BYTES:])
-            return cls(value[:STREAM_ID_BYTES], {(_UNKNOWN, hashed): end for hashed, end in rows})
+        if len(value) % _STREAM_OF_FORMAT_1.size == STREAM_ID_BYTES:
+            return cls._from_format_1(value)
         _, count, common_floor = _HEAD.unpack_from(value)
         floors_at = _HEAD.size + count * _STREAM.size
         listed = {(owner, hashed): end for owner, hashed, end in _STREAM.iter_unpack(value[_HEAD.size : floors_at])}
         floors = {owner: (later_ms, floor) for owner, later_ms, floor in _FLOOR.iter_unpack(value[floors_at:])}
-        return cls(common_floor, listed, floors, has_namespaces=True)
+        return cls(common_floor, listed, floors)
 
-    def packed(self) -> bytes:
-        """Return the stored value."""
-        if not self.has_namespaces:
-            return self.common_floor + b"".join(hashed + end for (_, hashed), end in self.listed.items())
-        rows = [_STREAM.pack(*hashes, end) for hashes, end in self.listed.items()]
-        rows += [_FLOOR.pack(owner, *floor) for owner, floor in self.floors.items()]
-        return _HEAD.pack(_FORMAT, len(self.listed), self.common_floor) + b"".join(rows)
-
-    def separate_namespaces(self) -> None:
-        """Convert to format 2. The old floor is the id of an unknown namespace, so it is rounded up to a time.
+    @classmethod
+    def _from_format_1(cls, value: bytes) -> Self:
+        """Read a value without namespaces. Its floor is the id of an unknown namespace, so it is rounded up to a time.
 
         The result does not depend on the clock, because each read converts the entry until it is next written.
         """
-        if not self.has_namespaces and self.common_floor != ZERO_ID:
-            next_second_ms = 1000 * (unpack_id(self.common_floor)[0] // 1000 + 1)
-            self.common_floor = id_at(max(next_second_ms, _EARLIEST_TIME_MS))
-        self.has_namespaces = True
+        floor = value[:STREAM_ID_BYTES]
+        if floor != ZERO_ID:
+            next_second_ms = 1000 * (unpack_id(floor)[0] // 1000 + 1)
+            floor = id_at(max(next_second_ms, _EARLIEST_TIME_MS))
+        rows = _STREAM_OF_FORMAT_1.iter_unpack(value[STREAM_ID_BYTES:])
+        return cls(floor, {(_UNKNOWN, hashed): end for hashed, end in rows})
+
+    def packed(self) -> bytes:
+        """Return the stored value."""
+        rows = [_STREAM.pack(*hashes, end) for hashes, end in self.listed.items()]
+        rows += [_FLOOR.pack(owner, *floor) for owner, floor in self.floors.items()]
+        return _HEAD.pack(_FORMAT, len(self.listed), self.common_floor) + b"".join(rows)
 
     def find(self, name: Key) -> tuple[bytes, bool]:
         """Return the id of a listed stream and True, or else an upper bound and False."""
@@ -96,19 +94,14 @@ class StreamEnds:
     def add(self, name: Key, end: bytes, now_ms: int) -> None:
         """List a stream. Those of format 1 stay listed in format 2, because no floor may take their ids."""
         owner, hashed = _hashes_of(name)
-        if not self.has_namespaces:
-            owner = _UNKNOWN
         hashes = owner, hashed
         self.listed[hashes] = max(end, self.listed.pop(hashes, ZERO_ID), self.listed.pop((_UNKNOWN, hashed), ZERO_ID))
-        removable = [row for row in self.listed if row[0] != _UNKNOWN or not self.has_namespaces]
+        removable = [row for row in self.listed if row[0] != _UNKNOWN]
         for oldest in removable[:-LISTED]:
             self._raise_floor(oldest[0], self.listed.pop(oldest), now_ms)
 
     def _raise_floor(self, owner: bytes, end: bytes, now_ms: int) -> None:
         floor = max(end, self._floor_of(owner))
-        if not self.has_namespaces:
-            self.common_floor = floor
-            return
         self.floors[owner] = unpack_id(id_at(max(now_ms, unpack_id(floor)[0] + 1)))[0], floor
         if len(self.floors) > NAMESPACES:  # a namespace whose ids are ahead of the clock is the last to go
             later_ms, _ = self.floors.pop(min(self.floors, key=self.floors.__getitem__))

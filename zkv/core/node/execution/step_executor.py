@@ -123,8 +123,6 @@ class StepExecutor:
         """(shard, internal key) -> home, of the records that were just committed and the intents that were just
         finished. The `Resolver` reports each when the backups have it, and removes it here.
         """
-        self.has_seen_decided = False
-        """Whether a step has had the field `decided`, which a client sends only once `home-finishes` is enabled."""
         self._handled_bytes = 0
         """The work of the current request that its size does not bound. Beyond a limit, its steps are refused."""
         self._largest: bytes | None = None
@@ -189,7 +187,6 @@ class StepExecutor:
             raise Failed(wire.BUSY)
         self._handled_bytes += RANGE_KEY_BYTES * sum(map(_LENGTH, step.ranges))
         if step.decided is not None:  # the client names an earlier transaction that it has committed
-            self.has_seen_decided = True
             self._finish_decided(shard, internal_key(shard, step.decided), own)
         claim = Claim.of(step)
         self._check_record(shard, key, step, own, is_atomic=op == operations.ATOMIC)
@@ -254,8 +251,8 @@ class StepExecutor:
         put_bytes = step.put_bytes or 0
         room.reserve_in_quotas(self.memory, key, intent, staging, keys, put_bytes)
         is_postponed = room.admit_intent(self.memory, key, intent, len(packed), growth, keys, put_bytes)
-        marks = self.dumps.before_prepare(shard, intent.rows)  # the row of the shard's mark, if due (SAFETY 49)
-        self.apply(writer, shard, [*marks, (key, packed, 0)], result)
+        self.dumps.before_prepare(shard, intent.rows)
+        self.apply(writer, shard, [(key, packed, 0)], result)
         prepared = self.state.storage.store.locks.find(shard, key)
         if prepared:
             # These are not replicated, so a new primary does not have them.

@@ -25,6 +25,7 @@ from zkv.core.protocol.collections import FORGED_HEADER, is_header
 from zkv.core.protocol.wire import Malformed
 from zkv.core.settings import MAX_KEY_BYTES, ClusterSettings
 from zkv.core.shardmap import shard_of, shards_of
+from zkv.migrations import retired
 
 OPS_LIMIT: Final = 16_384
 """Maximum number of operations in a request."""
@@ -61,10 +62,11 @@ def check_routing(settings: ClusterSettings, request: ClientRequest) -> None:
 def check_tagged_keys(settings: ClusterSettings, request: ClientRequest) -> None:
     """Check the shards of all keys if any is in a one-shard namespace (SAFETY 59).
 
-    A client of zkv 0.3 can take such keys from a dump or a scan. It hashes them wrongly, but all other keys correctly.
+    A client that does not know such namespaces can take their keys from a dump or a scan. It hashes them wrongly, but
+    all other keys correctly.
     """
     if any_tagged(request.keys) and shards_of(request.keys, settings.shards) != list(request.shards):
-        raise Malformed("invalid shard: the keys of a namespace in braces need a client of zkv 0.4 or later")
+        raise Malformed(retired.MISROUTED_KEYS)
 
 
 def check_all_shards(settings: ClusterSettings, request: ClientRequest) -> None:
@@ -119,12 +121,6 @@ def check_values(request: ClientRequest) -> None:
         value is None and request.op_at(position) in operations.TAKES_VALUE for position, value in enumerate(values)
     ):
         raise Malformed("an operation that requires a value has none")
-
-
-def check_ack(request: ClientRequest) -> None:
-    """Check the ack mode of a request that is not a watch."""
-    if request.ack == wire.WATCH_IDLE_POLL:
-        raise Malformed("invalid ack mode: only a watch can be an idle long poll; use 0, 1 or 2")
 
 
 def check_keys_and_sizes(settings: ClusterSettings, request: ClientRequest) -> frozenset[int]:

@@ -22,8 +22,8 @@ from zkv.core.protocol.groups import SUMMARY, StreamSummary
 
 PROTECTED_PREFIXES: Final = (
     "zkv:lock:",
-    "zkv:queue:",  # work queues, and their keys in zkv 0.1
-    "zkv:clock",
+    "zkv:queue:",  # work queues, and the jobs that are stored as a key each
+    "zkv:clock",  # the clock to which the due times of such jobs refer
     "zkv:drill",
 )
 """In any namespace. These are stored formats of the client's recipes."""
@@ -35,7 +35,7 @@ RENEWAL_SLACK_MS: Final = 2000
 """An ephemeral key expires within this time of what its last RENEW asked for, which a PUT may have followed."""
 PROTECTED_SCRIPTS_SHARE: Final = 2 * SCRIPTS_SHARE
 """The scripts of a shard lose their protection while they use more than this fraction of the memory limit or of their
-quota. A gateway of zkv 0.3 stores scripts without a limit, and they could otherwise fill the node.
+quota. Stored or loaded scripts may exceed the limit of the gateways, and could otherwise fill the node.
 """
 
 

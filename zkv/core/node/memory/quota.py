@@ -128,7 +128,7 @@ class Quota:
 
     @property
     def details(self) -> list[int | str]:
-        """[bytes used, quota, namespace] for a NO_ROOM reply. Clients before 0.4 ignore details of this length."""
+        """[bytes used, quota, namespace] for a NO_ROOM reply."""
         return [self.total_bytes, self.quota_bytes, self.name]
 
     # --- admission ----------------------------------------------------------------------------------------------------

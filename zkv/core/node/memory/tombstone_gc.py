@@ -6,7 +6,6 @@ All others are dropped shortly after they commit. Under memory pressure, both ki
 Every replica drops its own tombstones, once it knows that they are committed. It cannot rely on the primary, which may
 not have them: the WAL does not record drops, so a restart brings back tombstones that a newer replica has never seen.
 The primary also announces its drops in its streams, so that the backups follow at once when it is short of memory.
-Backups of earlier releases drop nothing else.
 """
 
 from __future__ import annotations

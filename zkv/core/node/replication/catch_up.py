@@ -55,7 +55,7 @@ class CatchUp:
     def before_chunk(self, shard: int) -> None:
         """Remove all kept entries if the primary sends a shard without having compared them.
 
-        This takes one long step. It occurs only if that primary has missed the announcement of the feature `catch-up`.
+        This can take one long step. A primary normally compares first, so that no entries are left by now.
         """
         if shard in self.state.storage.kept:
             self._remove(shard, list(self.state.storage.store.view(shard)), is_last=True)

@@ -55,6 +55,7 @@ from zkv.core.protocol import messages, wire
 from zkv.core.protocol.addresses import Address, ClientRoute
 from zkv.core.protocol.ttls import expiry_of, is_valid
 from zkv.core.protocol.wire import Malformed
+from zkv.migrations.old_requests import refuse_if_retired
 
 
 class Dispatcher:
@@ -139,6 +140,7 @@ class Dispatcher:
         message = messages.read(messages.Request, arrival.frame)
         header = arrival.header
         number, attempt, batch, watermark, deadline_ms, op, indices, shards, keys, values, ack, operands, ttls = message
+        refuse_if_retired(op, ack, keys, values, operands)
         expiries = None if ttls is None else self._expiries(ttls)
         identity = arrival, header.sender, header.map_version, attempt, batch, watermark
         fields = *identity, op, ack, indices, shards, frozenset(shards), keys, values, operands, expiries

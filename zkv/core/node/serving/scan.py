@@ -102,9 +102,7 @@ class ShardScan:
         "_unlearned",
         "_unsorted",
         "epoch",
-        "last_cursors",
         "lists_members",
-        "mark",
         "mode",
         "position",
         "prefix",
@@ -116,20 +114,18 @@ class ShardScan:
         self, state: NodeState, source: Snapshot, prefix: Key, mode: int, cursor: int, *, is_dump: bool = False
     ) -> None:
         self._chores = state.storage.store.chores
-        copy, self.epoch, self.position, self.mark, has_members = source
+        copy, self.epoch, self.position, has_members = source
         self._copy = copy
         self.mode = mode
         self.prefix = prefix
         self.used_ms = state.now_ms
         self.user: int | None = None
-        self.last_cursors: tuple[int | None, ...] = ()
-        """The cursors of the last page and of the next."""
         self._cursor = cursor
         self._overflow = state.storage.overflow
         frozen = mode == wire.SCAN_FROZEN
         self._selects = _frozen_selection(prefix, is_dump=is_dump)
         self._members = DumpedMembers(self._selects)
-        self.lists_members = frozen and (is_dump or not prefix)
+        self.lists_members = frozen and is_dump
         self._unlearned = copy.items() if self.lists_members and has_members else None
         """The items that `_members` has yet to read, or None."""
         self._unsorted: Iterator[Any] | None = copy.items() if frozen else copy.take_keys()
@@ -378,11 +374,6 @@ def page_of(keys: list[Key], entries: Sequence[StoredEntry] | None, cursor: int 
         return Page(keys, next=cursor)
     versions, values, expiries = columns_of(entries)
     return Page(keys, wire.pack_u64(versions), all_bare(values), wire.pack_u64(expiries), cursor)
-
-
-def with_versions(page: Page, versions: Sequence[int]) -> Page:
-    """Add versions to the page of their keys."""
-    return page._replace(versions=wire.pack_u64(versions))
 
 
 def _part_bits(keys: int) -> int:

@@ -29,7 +29,6 @@ Indexes, which are derived from the tables:
 - `trim_schedule`: when each stream is due to be trimmed.
 - `tombstones`: the tombstones of deleted keys.
 - `large_keys`: the largest values and collections.
-- `old_jobs`: recognises the keys of jobs in the format of zkv 0.1, which the store counts.
 
 What a write leaves behind:
 

@@ -229,7 +229,9 @@ class Locks:
         self.by_shard: dict[int, dict[bytes, OpenTransaction]] = {}
         """Shard -> internal key -> its transaction. A shard without open transactions is not listed."""
         self.marks: dict[int, int] = {}
-        """Shard -> the version of its mark, if a transaction has ever been prepared in it (SAFETY 49)."""
+        """Shard -> the version of its entry under `mark_key`. Some stored shards have one. It has no meaning, and is
+        neither a key nor a transaction.
+        """
         self.with_ended_streams: set[int] = set()
         """The shards that have an entry under `ended_streams_key`, which is no transaction either."""
         self.size = 0

@@ -15,7 +15,7 @@ from typing import Final
 
 from zkv.core.gateway_keys import is_pubsub
 from zkv.core.keys import anchor_of, member_prefix, split_member
-from zkv.core.node.entries import StoredEntry, header_in, value_of, versions_of
+from zkv.core.node.entries import StoredEntry, header_in, value_of
 from zkv.core.node.sizes import add_to
 from zkv.core.node.storage.anchor_index import AnchorIndex
 from zkv.core.node.storage.chores import CHANGE_COST, Chore, Chores, pop_portion
@@ -113,21 +113,6 @@ class Registry:
     def live_anchor(self, shard: int, name: Key) -> bytes | None:
         """Return the anchor of the generation that the header under a key names, or None."""
         return self._live[shard].get(name) if shard in self._live else None
-
-    def listed_versions(self, shard: int, names: Iterable[Key], entries: Sequence[StoredEntry]) -> Sequence[int]:
-        """Return the versions by which a flush of zkv 0.6 judges these keys with their present entries.
-
-        Such a flush keeps every key whose version changes, as that of a stream with a maximum age does by itself. These
-        streams are therefore listed with their generations, which DELETE_IF_VERSION accepts too.
-        """
-        versions = list(versions_of(entries))
-        if not self.trims.due_ms:
-            return versions
-        for at, name in enumerate(names):
-            anchor = self.live_anchor(shard, name)
-            if anchor is not None and anchor in self.trims.due_ms:
-                versions[at] = split_member(anchor)[0]
-        return versions
 
     def is_live(self, shard: int, anchor: bytes) -> bool:
         """Return whether a header names the generation of this anchor."""

@@ -33,7 +33,7 @@ class WalBuffer:
         self.is_recording = exists
         """Whether `add` keeps records. WAL replay turns this off, because its records are in the WAL already."""
         self.takes_suffixes = False
-        """Whether the WAL has a format that releases without `SuffixesPart` refuse to open."""
+        """Whether the format of the WAL allows a `SuffixesPart`."""
         self.records: list[WalRecord] = []
         """Read-only for other classes."""
         self.disk = DiskStatus()

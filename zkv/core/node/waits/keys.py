@@ -15,7 +15,6 @@ from typing import Any, Final
 from zkv.core import operations
 from zkv.core.node.collections import ended_streams, streams
 from zkv.core.node.collections.collection import Collection
-from zkv.core.node.entries import StoredEntry, version_of
 from zkv.core.node.execution.staging import Failed, Staging
 from zkv.core.node.execution.step_executor import StepExecutor
 from zkv.core.node.storage.locks import Key
@@ -27,8 +26,9 @@ from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.steps import Op
 
 LATE_MS: Final = 1000.0
-"""A call is not evaluated if its client had no poll for this long after the change. A follower of zkv 0.5 takes the
-result for the first change, but a stream may have vanished and been forgotten by then (SAFETY 54).
+"""A call is not evaluated if its client had no poll for this long after the change. A client that waits with
+`stream.read` takes the result for the first change, but a stream may have vanished and been forgotten by then
+(SAFETY 54).
 """
 CALL_WORK: Final = 64
 READ_WORK: Final = 16
@@ -38,11 +38,6 @@ READ_WORK: Final = 16
 def work_of_call(packed: bytes | None) -> int:
     """Return the work of evaluating a call with this result, in the unit of `watch.STEP_WORK`."""
     return CALL_WORK + READ_WORK * len(packed or b"") // BYTES_PER_WORK
-
-
-def is_deleted_after(tombstone: StoredEntry, version: int) -> bool:
-    """Return whether a missing key has come and gone since it had a tombstone of this version."""
-    return version_of(tombstone) > version
 
 
 def _is_reader(call: bytes | None) -> bool:
@@ -105,8 +100,6 @@ class KeyInterests:
     def has_changed(self, shard: int, key: Key, version: int, call: bytes | None) -> bool:
         """Return whether a key has changed. A stream that came and went has the version 0 again, but a later end."""
         store = self.state.storage.store
-        if version < 0 and call is None:
-            return bool(store.version(shard, key)) or is_deleted_after(store.entry(shard, key), ~version)
         if version != store.version(shard, key):
             return call is None or not self._has_nothing_to_read(shard, key, version, call)
         if version or call is None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from zkv.core import operations
 from zkv.core.node.execution import validation
 from zkv.core.node.execution.dump_barrier import DumpBarrier
 from zkv.core.node.replication.groups import ReplicaGroup
@@ -22,10 +23,9 @@ class DumpControlHandler(PrimaryHandler):
         self._dumps = dumps
 
     def validate(self, request: ClientRequest) -> ClientRequest:
-        """Check that the request has its operands."""
+        """Check that the request has its operands, and that a barrier names its round."""
         validation.check_shard_read(self.state.settings, request, "a barrier needs times, and a release needs shards")
-        validation.check_ack(request)
-        if request.values and type(request.values[0]) is not int:
+        if request.op == operations.BARRIER and not (request.values and type(request.values[0]) is int):
             raise Malformed("invalid round of a barrier: expected an integer")
         return request
 

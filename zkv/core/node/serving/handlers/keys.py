@@ -34,7 +34,6 @@ class KeyHandler(PrimaryHandler):
         op = request.op
         validation.check_routing(settings, request)
         validation.check_values(request)
-        validation.check_ack(request)
         too_large = validation.check_keys_and_sizes(settings, request)
         if too_large:
             # Blank the oversized values, so that nothing is evicted to make room for them.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from zkv.core import operations
 from zkv.core.node.execution import validation
@@ -16,12 +16,11 @@ from zkv.core.node.storage.open_flushes import FlushName
 
 
 class PositionHandler(PrimaryHandler):
-    """Serves BEGIN_FLUSH and END_FLUSH, and the POSITION of clients of zkv 0.6. The keys of a request are prefixes."""
+    """Serves BEGIN_FLUSH and END_FLUSH. The keys of a request are prefixes."""
 
     def validate(self, request: ClientRequest) -> ClientRequest:
         """Check the shards and the prefixes."""
-        validation.check_shard_read(self.state.settings, request, "a position needs the number of its flush, or 0")
-        validation.check_ack(request)
+        validation.check_shard_read(self.state.settings, request, "a flush needs its number")
         return request
 
     def find_blocker(self, request: ClientRequest) -> Blocker | None:
@@ -40,9 +39,7 @@ class PositionHandler(PrimaryHandler):
                 flushes.close(name)
                 continue
             shards = [request.shards[at] for at in places]
-            positions: Mapping[int, int] = self.state.storage.store.positions
-            if request.op == operations.BEGIN_FLUSH:
-                positions = flushes.open(name, shards, self.state.now_ms)
+            positions = flushes.open(name, shards, self.state.now_ms)
             for at, shard in zip(places, shards, strict=True):
                 versions[at] = positions[shard]
                 self.primary.depend_on_shard(waits, shard)

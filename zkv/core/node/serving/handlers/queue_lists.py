@@ -57,7 +57,6 @@ class QueueListHandler(RequestHandler):
     def validate(self, request: ClientRequest) -> ClientRequest:
         """Check that the request has its cursors."""
         validation.check_shard_read(self.state.settings, request, "a list of queues needs cursors")
-        validation.check_ack(request)
         return request
 
     def ends_idle_mode(self, request: ClientRequest) -> bool:

@@ -84,7 +84,6 @@ class RangeHandler(PrimaryHandler):
         """Check the bounds and the limits."""
         validation.check_routing(self.state.settings, request)
         validation.check_user_keys(request)
-        validation.check_ack(request)
         has_bounds = all(map(is_tuple, request.keys)) and set(map(type, request.values or (None,))) == {bytes}
         if not (has_bounds and min(request.operands or (0,)) > 1):  # an operand is twice the limit, plus 0 or 1
             raise Malformed("invalid range: expected a tuple key, an upper bound and a positive limit")

@@ -30,7 +30,6 @@ class UsageHandler(RequestHandler):
         validation.check_page_count(request)
         validation.check_shard_read(self.state.settings, request, "a request for usage needs the operand 0")
         validation.check_values(request)
-        validation.check_ack(request)
         if request.op != operations.USAGE:
             return request
         if any(type(names) is not str or names.count(",") >= NAMESPACES_LIMIT for names in request.values or ()):

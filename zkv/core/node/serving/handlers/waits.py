@@ -27,7 +27,6 @@ class WaitHandler(RequestHandler):
         validation.check_routing(self.state.settings, request)
         validation.check_user_keys(request)
         validation.check_key_lengths(self.state.settings, request)
-        validation.check_ack(request)
         return request
 
     def ends_idle_mode(self, request: ClientRequest) -> bool:

@@ -18,7 +18,7 @@ from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.handlers.base import PrimaryHandler
 from zkv.core.node.serving.handlers.multi_shard_scans import MultiScanReply
-from zkv.core.node.waits.watch import Watches
+from zkv.core.node.waits.watch import WAIT_MS, Watches
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import CODECS, WatchesPart
 from zkv.core.protocol.waits import WATCH_LIST, WATCHES_AT_ONCE
@@ -86,30 +86,15 @@ class WatchHandler(PrimaryHandler):
             raise Malformed("invalid watch: it may list at most the shards of the cluster")
         return request._replace(values=lists)
 
-    def ends_idle_mode(self, request: ClientRequest) -> bool:
-        """Return False for an idle long poll that this node can continue from its history.
-
-        Starting a watch needs leases, and so does a retry, whose first attempt may have gone to a former primary.
-        """
-        if request.ack != wire.WATCH_IDLE_POLL:
-            return True
-        if request.attempt != 1:
-            return True
-        if request.routed_by != self.state.map.version or not self.primary.active.issuperset(request.shards):
-            return True  # the request may be at the wrong node
-        return wire.NOW in (request.operands or ())  # it starts a watch
-
     def serve(self, request: ClientRequest, reply: PendingReply) -> None:
         """Let a request wait for events if all of its shards are served here, and otherwise say which are not."""
         admission = self.admission
         is_immediate = request.ack == wire.WATCH_NO_WAIT
-        if not self.ends_idle_mode(request):  # an idle long poll, which needs no lease
-            self._poll(request, reply, wire.WATCH_IDLE_POLL)
-        elif admission.waits_for_takeover(request) or self._waits_for_writes(request, reply):
+        if admission.waits_for_takeover(request) or self._waits_for_writes(request, reply):
             return
-        elif admission.is_served(request):
+        if admission.is_served(request):
             if not _lists_of(request) or not self._start(request, reply):  # `_start` replies if it succeeds
-                self._poll(request, reply, wire.WATCH_NO_WAIT if is_immediate else wire.ACK_DEFAULT)
+                self._poll(request, reply, 0.0 if is_immediate else WAIT_MS)
         elif is_immediate:
             admission.refuse(reply, wire.NOT_READY)  # returning tokens alone would imply that there are no events
         else:
@@ -155,9 +140,9 @@ class WatchHandler(PrimaryHandler):
         self.primary.reply_after_commit(tokens, waits)
         return True
 
-    def _poll(self, request: ClientRequest, reply: PendingReply, wait: int) -> None:
+    def _poll(self, request: ClientRequest, reply: PendingReply, wait_ms: float) -> None:
         self.state.timer.request()
-        self._watches.handle(reply, request.keys, request.operands or (), _ids_of(request), wait)
+        self._watches.handle(reply, request.keys, request.operands or (), _ids_of(request), wait_ms)
 
     def execute(self, request: ClientRequest, reply: PendingReply, chosen: Sequence[int]) -> dict[ReplicaGroup, int]:
         """Reply with the tokens of the chosen shards, and with no events."""

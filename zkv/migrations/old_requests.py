@@ -1,0 +1,56 @@
+"""Refuse the requests that only clients before zkv 0.7 send, and list those that only clients of zkv 0.7 send.
+
+A request does not name the release of its client, so an old client is recognised by the form of a request. Its other
+requests mean what they always have, and are served.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from zkv.core import operations
+from zkv.core.protocol import wire
+from zkv.core.protocol.wire import Malformed
+from zkv.migrations import retired
+
+SENT_ONLY_BY_0_7: Final = {
+    "AWAIT as a request": "`WaitHandler`, and the polls of `ItemWaits`",
+    "PREPARE without `decided`, and then FINISH at the home": "the deletion of a record in `StepExecutor.finish`",
+    "queue.dead": "the verb",
+    "queue.get": "the verb",
+    "queue.take": "the verb",
+}
+"""Request -> what serves it. A client of zkv 0.7 may send these until a WELCOME has told it the features of the
+cluster. The next release can retire them.
+"""
+
+_WITH_VERSIONS: Final = 1 << 44
+"""Added to the mode of a scan by a flush of zkv 0.6. This bit must get no other meaning."""
+_DUMP_BITS: Final = wire.FOR_DUMP | ((1 << wire.SCAN_MODE_BITS) - 1)
+
+
+def refuse_if_retired(
+    op: int | bytes, ack: int, keys: Sequence[Any], values: Sequence[Any] | None, operands: Sequence[int] | None
+) -> None:
+    """Raise `Malformed` if a request has a retired form. The columns need not have been validated."""
+    if ack == wire.WATCH_IDLE_POLL:  # zkv 0.1 and 0.2
+        raise Malformed(retired.refusal("watch"))
+    if isinstance(op, int) and op in retired.OPERATIONS:
+        raise Malformed(retired.refusal(retired.OPERATIONS[op]))
+    if op == operations.BARRIER and values is None:  # the dumps of zkv 0.2 to 0.4 name no round
+        raise Malformed(retired.refusal("dump"))
+    if op == operations.SURVEY and any(mode & _WITH_VERSIONS for mode in operands or ()):
+        raise Malformed(retired.refusal("flush"))
+    if op == operations.SCAN:
+        for prefix, scan_id in zip(keys, values or (), strict=False):
+            if type(scan_id) is int and scan_id >= 0:
+                _refuse_retired_scan(prefix, scan_id)
+
+
+def _refuse_retired_scan(prefix: Any, scan_id: int) -> None:
+    if scan_id & _WITH_VERSIONS:
+        raise Malformed(retired.refusal("flush"))
+    # A dump of zkv 0.1 knows neither tuple keys nor collections, and could save half of a transaction.
+    if not prefix and scan_id & _DUMP_BITS == wire.SCAN_FROZEN:
+        raise Malformed(retired.refusal("dump"))

@@ -1,0 +1,24 @@
+"""Name the operations and verbs that only clients before zkv 0.7 send, and word the refusal that such a client gets.
+
+No other operation or verb may ever take one of these numbers or names.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+OPERATIONS: Final = {52: "flush"}
+"""Number -> what the client was doing. 52 was POSITION, with which a flush of zkv 0.6 begins."""
+VERBS: Final = frozenset(("queue.jobs", "queue.page"))
+"""These listed jobs without the causes of their failures. An export of zkv 0.2 also takes a set for a queue."""
+
+
+def refusal(request: str) -> str:
+    """Return the text of the refusal. Clients of all releases show it if its code is `wire.BAD_REQUEST`."""
+    return f"the cluster no longer serves the {request} of this client: upgrade the client to zkv 0.7 or later"
+
+
+MISROUTED_KEYS: Final = "invalid shard for a key of a namespace in braces: upgrade the client to zkv 0.7 or later"
+"""The refusal of a client before zkv 0.4, which hashes such keys like all others."""
+NEGATIVE_VERSION: Final = refusal("wait for a key")
+"""The refusal of a client of zkv 0.4, which names a missing key by the complement of the version of its tombstone."""
