@@ -7,7 +7,6 @@ import pytest
 from tests.simulator.run import Part, SimRun
 from tests.simulator.variants.cached_run import CachedPart
 from tests.simulator.variants.disk_run import DiskCluster
-from zkv.core import features
 from zkv.core.manager.state.given_settings import GivenSettings
 from zkv.core.settings import TIMERS, ClusterSettings, ManagerConfig
 from zkv.core.shardmap import UP
@@ -19,23 +18,13 @@ both_ways = pytest.mark.parametrize(("old", "new"), [(LONG, SHORT), (SHORT, LONG
 
 
 class Cluster(DiskCluster):
-    """Three nodes with disks. Those in `outdated` start without the feature, like those of zkv 0.5."""
+    """Three nodes with disks."""
 
     has_wrong_clocks = False
 
-    def __init__(self, timers, outdated=()):
-        self.outdated = outdated
+    def __init__(self, timers):
         super().__init__(1, ClusterSettings(nodes=3, replicas=2, shards=3).with_timers(timers), drift=0.1)
         self.until(self.is_served)
-
-    def create_node_core(self, name, *args):
-        core = super().create_node_core(name, *args)
-        if name in self.outdated:
-            link = core.manager_link
-            link.join_template = link.join_template._replace(
-                features=sorted(features.SUPPORTED - {features.MAP_TIMERS})
-            )
-        return core
 
     def advance(self, ms):
         self.run(self.clock.now_ms + ms)
@@ -92,20 +81,6 @@ def test_rule_15_successor_outwaits_a_primary_that_has_missed_the_change(old, ne
     sim.until(lambda: sim.map.shards[0].primary != primary.boot and sim.is_served())
     assert (primary.core.settings.timers, sim.map.timers.longest) == (old, LONG)
     sim.interceptor = None
-    sim.until(lambda: sim.has_settled_on(new))
-
-
-@both_ways
-def test_timers_wait_for_the_upgrade_of_the_last_node(old, new):
-    sim = Cluster(old, outdated=["server1"])
-    sim.restart_with(new)
-    sim.advance(3000)
-    sim.start_node("server4")
-    sim.advance(3000)
-    assert {node.core.settings.timers for node in sim.nodes.values()} == {old}
-    sim.outdated = ()
-    sim.crash_node("server1")
-    sim.start_node("server1")
     sim.until(lambda: sim.has_settled_on(new))
 
 

@@ -46,7 +46,7 @@ def test_rule_59_keys_of_a_mixed_batch_go_to_their_own_shards(sim):
 
 
 def test_rule_59_client_that_hashes_whole_keys_is_refused(sim):
-    """A client of zkv 0.3 does that with the keys of a dump. The first key of each of its requests has no tag."""
+    """The first key of each of its requests has no tag."""
     keys = [*some_keys(b"key", 40), *(stored_key("{shop}", key) for key in some_keys(b"key", 40))]
     client = sim.processes["client"] = ClientProcess(sim, "client", subscribed=True)
     shards = hashes_modulo(keys, sim.settings.shards)

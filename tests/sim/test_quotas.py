@@ -15,7 +15,7 @@ from tests.simulator.quotas.step_checks import EVICTED, INTEGER_SPARE_BYTES
 from tests.simulator.quotas.trial import QuotaTrial
 from tests.simulator.transactions.namespace import clients_in
 from tests.simulator.variants.disk_run import DiskCluster
-from zkv.core import features, operations
+from zkv.core import operations
 from zkv.core.keys import internal_key
 from zkv.core.namespaces import prefix_of
 from zkv.core.node.memory.quota import Quota
@@ -225,15 +225,6 @@ def test_rule_60_bidders_do_not_take_the_same_room(share, accepted):
     sim.until(lambda: call.done)
     assert max(totals) <= QUOTA
     assert (len(sim.sizes("shop")), len(call.failures)) == (accepted, 0)
-
-
-def test_primary_does_not_bid_before_all_members_understand_bids():
-    sim, _ = without_manager()
-    for node in sim.nodes.values():
-        node.core.state.used_features -= {features.QUOTA_BIDS}
-    call = sim.client.submit(operations.PUT, sim.keys("shop", 1), [bytes(QUOTA // 2)], 2000.0, ([], None))
-    sim.until(lambda: call.done)
-    assert call.failures
 
 
 def test_rule_60_prepared_transaction_keeps_its_room():

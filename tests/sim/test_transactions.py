@@ -11,7 +11,6 @@ from tests.simulator.transactions.functions import Actions
 from tests.simulator.transactions.interpreter import Interpreter
 from tests.simulator.transactions.timeline import Timeline
 from zkv.client.transactions import commit, portions
-from zkv.core import features
 from zkv.core.manager import idle_mode
 from zkv.core.node import manager_link
 from zkv.core.node.execution import resolver
@@ -68,14 +67,14 @@ def test_transaction_with_tiny_limits_commits_on_slow_links_if_it_is_sent_whole(
     assert put_all(sim, some_keys(b"key")) == [None]
 
 
-@pytest.mark.parametrize("step", [3, 5], ids=["before the commit", "before the record is deleted"])
+@pytest.mark.parametrize("step", [3, None], ids=["before the commit", "before the record is deleted"])
 def test_nodes_that_become_idle_between_retries_resolve_a_transaction(monkeypatch, step):
-    monkeypatch.setattr(features, "HOME_FINISHES", "never enabled")  # so that the client sends all five steps
+    monkeypatch.setattr(resolver.Resolver, "send_outcomes", lambda self: self.steps.unreported.clear())  # all are lost
     monkeypatch.setattr(idle_mode, "IDLE_AFTER_MS", 50.0)
     monkeypatch.setattr(manager_link, "IDLE_AFTER_MS", 50.0)
     monkeypatch.setattr(resolver, "RETRY_MS", 900.0)
     sim = formed_cluster(heartbeat_ms=35, suspect_ms=140, dead_ms=270, lease_ms=200)
-    assert put_all(sim, some_keys(b"key"), dies_before=step) == []
+    assert put_all(sim, some_keys(b"key"), dies_before=step) == ([] if step else [None])
     assert open_transactions(sim) == []
 
 

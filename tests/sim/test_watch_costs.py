@@ -5,12 +5,9 @@ import gc
 import sys
 from types import FunctionType, ModuleType
 
-import pytest
-
 from tests.sim.test_call_costs import QuietPrograms
 from tests.support.hosts import on_host
 from zkv import TimedOut, Unavailable
-from zkv.core.node.serving.handlers.watches import WatchHandler
 from zkv.core.node.waits.watch import Watches
 from zkv.core.settings import ClusterSettings
 
@@ -65,11 +62,8 @@ async def test_watches_do_not_pay_for_every_shard(part, monkeypatch):
         assert bytes_of_each(watches, kv) < 8 * 1024  # less than one token for each shard
 
 
-@pytest.mark.parametrize("has_columns", [True, False], ids=["new nodes", "old nodes"])
 @on_cluster(shards=8)
-async def test_watches_that_start_together_get_exactly_the_later_events(part, has_columns, monkeypatch):
-    if not has_columns:
-        monkeypatch.setattr(WatchHandler, "_start", lambda *_: False)
+async def test_watches_that_start_together_get_exactly_the_later_events(part):
     keys = ["a", "a", "b", b"a", b"b"]
     await part.kv.mput(dict.fromkeys(keys, "before"))
     watches = await asyncio.gather(*start_together(part.kv, keys))

@@ -1,17 +1,14 @@
 """The simulator's check of watched keys, on a cluster without faults."""
 
-import pytest
-
 from tests.sim.test_model import Script
 from tests.simulator.transactions.watched_reads import WatchedReads
 from zkv.client.transactions.watched_keys import WatchedKeyChanged, observe
 
 
-@pytest.mark.parametrize("has_old_nodes", [False, True], ids=["0.4", "0.3"])
-def test_rule_43_watched_key_that_comes_and_goes_fails_the_transaction(has_old_nodes):
+def test_rule_43_watched_key_that_comes_and_goes_fails_the_transaction():
     script, errors = Script(), []
     actions, client = script.workload.actions, script.client
-    writer, actions.has_old_nodes = WatchedReads(actions, script.collections), has_old_nodes
+    writer = WatchedReads(actions, script.collections)
 
     def watch_and_write(changed):
         (read,) = yield from observe(actions.committer_of(client), [b"watched"], 1.0)

@@ -75,7 +75,7 @@ def mixes_freely(seed: int) -> bool:
 
 
 class Part:
-    """One feature of a run, with its workload, faults and checks. The run calls these methods from top to bottom.
+    """One subject of a run, with its workload, faults and checks. The run calls these methods from top to bottom.
 
     It calls `settings`, `overrides` and `heal` on its last part first, and the others on its first part first.
     Any parts can meet in a run. Each therefore needs its own keys, names of processes and random generator.

@@ -172,11 +172,11 @@ class Scanner:
 
 
 def start_watchers(sim: SimCluster, client: ClientProcess, has_faults: Callable[[], bool]) -> list[Watcher]:
-    """Start the watches of a client. Most clients use shared waits, and have several watches to share them."""
+    """Start the watches of a client. Most clients have several, which share their waits."""
     rng = random.Random(f"{sim.seed} {client.pid} watches")
-    owner = WaitingOwner(client, shares_waits=rng.random() < 0.7)
+    owner = WaitingOwner(client)
     owner._codec = _UNDECODED
-    prefixes = rng.sample(PREFIXES, rng.choice((1, 2, 3))) if owner.may_share_waits else [""]
+    prefixes = rng.sample(PREFIXES, rng.choice((1, 2, 3)))
     return [Watcher(sim, owner, prefix, rng, has_faults) for prefix in prefixes]
 
 
@@ -253,13 +253,7 @@ class Watcher:
         self._read_positions()
 
     def _start(self, shards: list[int]) -> None:
-        Interpreter(self.client, self._follow(shards), lambda: None, self._before_call, has_namespace=False).start()
-
-    def _before_call(self, _: ClientProcess, plan: Any) -> None:
-        """In some runs, send idle long polls as a client of zkv 0.2 does."""
-        is_long_poll = plan.ack == wire.ACK_DEFAULT and wire.NOW not in plan.operands
-        if is_long_poll and not self._owner.may_share_waits and self.sim.seed % 7 > 4:
-            plan.ack = wire.WATCH_IDLE_POLL
+        Interpreter(self.client, self._follow(shards), lambda: None, lambda *_: None, has_namespace=False).start()
 
     def _follow(self, shards: list[int]) -> Procedure[None]:
         """Watch some shards, and start again when the watch is lost."""
@@ -388,7 +382,7 @@ class Watcher:
     def _read_positions(self) -> None:
         """Read the positions from time to time while the watches wait, as another thread may."""
         for watch in self._watches:
-            self.sim.counters["tokens advanced by marks"] += self._record_position(watch) * self._owner.may_share_waits
+            self.sim.counters["tokens advanced by marks"] += self._record_position(watch)
         if not self.stopped:
             self.sim.clock.after(MARKS_MS, self._read_positions)
 

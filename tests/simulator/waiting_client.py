@@ -12,13 +12,12 @@ from zkv.values import TYPED
 
 
 class WaitingOwner(WaitOperations, CollectionCalls):
-    """A client whose plans the simulator runs. Unless it `shares_waits`, it acts as on a cluster that runs zkv 0.2."""
+    """A client whose plans the simulator runs."""
 
     namespace: str | None = None
     manager = MANAGER_PID
     timeout_s = DEFAULT_TIMEOUT_S
     _codec: Any = TYPED
 
-    def __init__(self, process: ClientProcess, *, shares_waits: bool) -> None:
+    def __init__(self, process: ClientProcess) -> None:
         self.process = process
-        self.may_share_waits = shares_waits

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.scenario.recovery.test_stale_copies import Cluster
-from zkv.core import features, operations
+from zkv.core import operations
 from zkv.core.node.entries import is_tombstone, unpack_entry
 from zkv.core.node.replication import backfill_batches, catch_up, difference
 from zkv.core.protocol import wire
@@ -148,9 +148,7 @@ def test_rule_20_kept_entries_are_removed_if_the_primary_does_not_ask_for_them(m
     cluster = Pair(tombstone_ms=1000)
     cluster.miss_writes()
     cluster.advance(3000)
-    primary = cluster.nodes[cluster.other].core
-    primary.state.used_features -= {features.CATCH_UP}
-    monkeypatch.setattr(primary.wal, "record_features", lambda enabled: None)
+    monkeypatch.setattr(difference.Offers, "take", lambda self, shards: ())
     assert cluster.heal() == len(cluster.contents(cluster.other))
 
 

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from tests.scenario.harness import S2, S, T
-from tests.scenario.recovery.test_dumping import Dumper, MarkDumper, copies, delay_hold_at_q, fail_over_t
+from tests.scenario.recovery.test_dumping import Dumper, copies, delay_hold_at_q, fail_over_t
 from tests.scenario.transaction_calls import NEW, OLD, Steps, cluster, put
 from zkv.core.namespaces import prefix_of
 from zkv.core.node.execution.dump_barrier import MAX_DUMPS, RUNNING_MS
@@ -31,12 +31,6 @@ def test_rule_49_writes_between_two_snapshots_are_left_out():
     dumper.at(SCAN, 2, lambda: write_in_order(bench))
     assert dumper.both() == OLD
     assert (dumper.done.restarts, dumper.done.is_one_moment, copies(bench)) == (0, True, [])
-
-
-def test_dump_of_older_nodes_knows_that_it_is_not_of_one_moment():
-    dumper = MarkDumper(cluster())
-    assert dumper.both() == OLD
-    assert not dumper.done.is_one_moment
 
 
 @pytest.mark.parametrize(("op", "number"), [(BARRIER, 3), (SCAN, 1), (SCAN, 2)])

@@ -9,10 +9,9 @@ from tests.scenario.harness import S2, T2, S, T
 from tests.scenario.transaction_calls import NEW, OLD, ROW1, Runner, Steps, cluster, put, values, write_both
 from zkv.core.keys import mark_key
 from zkv.core.node.execution import dump_barrier
-from zkv.core.operations import ABORT, BARRIER, COLLECTION, PREPARE, RELEASE, SCAN
-from zkv.core.protocol import wire
+from zkv.core.operations import ABORT, BARRIER, PREPARE, RELEASE, SCAN
+from zkv.core.protocol.dump_rounds import DRAIN, HOLD, Round
 from zkv.dump import dumping
-from zkv.dump.format import START
 from zkv.dump.load_batches import Batches, verify
 from zkv.errors import Unavailable
 
@@ -41,18 +40,6 @@ class Dumper(Runner):
         return [entries[S], entries[T]]
 
 
-class MarkDumper(Dumper):
-    """Names no rounds, so that it and the nodes take each other for zkv 0.4, and rely on marks."""
-
-    def _run(self, plan):
-        if getattr(plan, "op", None) == BARRIER:
-            plan.values = None
-        return super()._run(plan)
-
-
-both_dumpers = pytest.mark.parametrize("kind", [Dumper, MarkDumper])
-
-
 def delay_hold_at_q(dumper, action):
     """Deliver the first HOLD to Q only after `action`."""
 
@@ -63,8 +50,11 @@ def delay_hold_at_q(dumper, action):
         action()
         dumper.bench.heal(fault)
 
-    has_marks = bool(dumper.bench.node("P").state.storage.store.locks.marks)
-    dumper.at(BARRIER, 3 if has_marks else 2, lambda: setattr(dumper, "submit", submit))
+    dumper.at(
+        BARRIER,
+        3 if dumper.bench.node("P").state.storage.store.locks.marks else 2,
+        lambda: setattr(dumper, "submit", submit),
+    )
 
 
 def marked_cluster():
@@ -81,8 +71,10 @@ def fail_over_t(bench):
     bench.advance(1000)
 
 
-def block(bench, ms, client="d"):
-    assert bench.op(BARRIER, "P", [""], None, operands=[ms], shards=[0], client=client).status == "OK"
+def block(bench, ms, client="d", kind=DRAIN):
+    """Begin a new round of a dump at P."""
+    this = Round(len(bench.asks), kind)
+    assert bench.op(BARRIER, "P", [""], [this.packed()], operands=[ms], shards=[0], client=client).status == "OK"
 
 
 def copies(bench):
@@ -93,10 +85,9 @@ def copies(bench):
 
 
 @pytest.mark.parametrize("make", [cluster, marked_cluster])
-@both_dumpers
-def test_rule_49_transaction_between_two_snapshots_is_left_out(make, kind):
+def test_rule_49_transaction_between_two_snapshots_is_left_out(make):
     bench = make()
-    dumper = kind(bench)
+    dumper = Dumper(bench)
     dumper.at(SCAN, 2, Steps(bench).run)
     assert dumper.both() == OLD
     assert values(bench) == NEW
@@ -119,18 +110,17 @@ def test_rule_49_lost_copy_restarts_all_shards():
     assert dumper.done.restarts == 2
 
 
-def test_rule_49_new_primary_writes_the_mark_again():
+def test_rule_49_transaction_at_a_new_primary_restarts_the_dump():
     bench = marked_cluster()
-    dumper = MarkDumper(bench)
+    dumper = Dumper(bench)
     dumper.at(SCAN, 2, lambda: (fail_over_t(bench), Steps(bench).run()))
     assert dumper.both() == NEW
 
 
-@both_dumpers
-def test_rule_49_transaction_within_a_round_is_noticed(kind):
+def test_rule_49_transaction_within_a_round_is_noticed():
     """The BARRIER to Q is delayed until the block at P has expired and a transaction has run."""
     bench = marked_cluster()
-    dumper = kind(bench)
+    dumper = Dumper(bench)
     delay_hold_at_q(dumper, lambda: (bench.advance(600), Steps(bench).run()))
     assert dumper.both() == NEW
 
@@ -196,24 +186,12 @@ def test_copies_of_dead_dumps_are_limited_and_expire(monkeypatch):
     monkeypatch.setattr(dump_barrier, "IDLE_MS", 100.0)
     bench = cluster()
     for client in "defghi":
-        block(bench, 0, client)
+        block(bench, 0, client, HOLD)
     Steps(bench).run()
     assert len(copies(bench)) == dump_barrier.MAX_DUMPS
     assert len(set(map(id, copies(bench)))) == 1
     bench.advance(3000)
     assert not copies(bench)
-
-
-def test_old_dump_is_refused_where_it_could_be_wrong():
-    bench = cluster()
-    assert bench.scan("P", mode=wire.SCAN_FROZEN).status == "OK"
-    bench.put("P", [ROW1], ["row"])
-    assert bench.scan("P", mode=wire.SCAN_FROZEN).status == "REFUSED"
-    assert bench.scan("Q", "t", mode=wire.SCAN_FROZEN).status == "OK"
-    Steps(bench).run()
-    assert bench.scan("Q", "t", mode=wire.SCAN_FROZEN).status == "REFUSED"
-    bench.advance(10)
-    assert bench.scan("Q", "t", mode=wire.SCAN_ENTRIES).status == "OK"
 
 
 def test_step_cannot_name_the_mark():
@@ -227,17 +205,8 @@ def test_internal_keys_are_not_counted():
     assert node.wal.count_keys([0]) == {0: 1}
 
 
-def test_format_is_raised_only_by_tuple_keys():
+def test_dump_has_a_tuple_key_that_is_written_before_its_moment():
     bench = marked_cluster()
-    dumper = MarkDumper(bench)
-    dumper.at(SCAN, 1, lambda: bench.put("P", [ROW1], ["row"]))
-    for version in (1, 2):  # the first dump meets the key after it has written its version
-        assert dumper.dump().keys() == {S, S2, T, T2, ROW1}
-        assert START.unpack_from(dumper.data)[1] == version
-
-
-def test_old_dump_is_refused_by_a_shard_with_a_collection():
-    bench = cluster()
-    assert bench.op(COLLECTION, "P", [S2], [wire.pack(["deque.push", [1], False, None])]).status == "OK"
-    assert bench.scan("P", mode=wire.SCAN_FROZEN).status == "REFUSED"
-    assert sorted(bench.scan("P", mode=wire.SCAN_ENTRIES).value[0]) == sorted([S, S2])
+    dumper = Dumper(bench)
+    dumper.at(BARRIER, 2, lambda: bench.put("P", [ROW1], ["row"]))
+    assert dumper.dump().keys() == {S, S2, T, T2, ROW1}

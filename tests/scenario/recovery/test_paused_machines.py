@@ -5,7 +5,7 @@ import pytest
 from tests.scenario.managed_cluster import ManagedCluster
 from tests.simulator.processes import MANAGER_PID, ClientProcess
 from tests.simulator.variants.pause_run import time_at
-from zkv.core import features, operations
+from zkv.core import operations
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import Echo, Welcome, encode
@@ -111,16 +111,6 @@ def test_rule_28_node_jumps_only_to_the_time_of_a_manager_that_has_its_map(is_cu
     version = node.core.map.version - (not is_current)
     node.core.step([(MANAGER, encode(welcome, cluster.cluster, boot, node.boot, version))], node.now_ms())
     assert time_at(node) == pytest.approx(before_ms + HOUR_MS * is_current, abs=200)
-
-
-def test_rule_28_leases_have_no_time_without_the_feature(monkeypatch):
-    monkeypatch.setattr(features, "SUPPORTED", features.SUPPORTED - {features.SHARED_TIME})
-    cluster, _, node = formed()
-    frames = []
-    cluster.interceptor = lambda kind, _, __, message: kind in (wire.LEASE, wire.GRANT) and frames.append(message[1])
-    pause(cluster, node)
-    assert cluster.until(lambda: agree(cluster), 1200)
-    assert {len(wire.decode_body(frame)) for frame in frames} == {2}
 
 
 def test_rule_11_client_with_an_old_map_ignores_a_primary_that_has_just_resumed():

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.scenario.recovery.test_restores import NEW, OLD, Durable
-from zkv.core import features, operations
+from zkv.core import operations
 from zkv.core.derived_timers import HANDOVER_MAX_MS, HANDOVER_MS
 from zkv.core.manager.membership.roster import DRAIN_NOTICE_MS
 from zkv.core.manager.shards import planned_stops
@@ -76,11 +76,9 @@ def test_no_call_waits_for_failure_detection_or_a_lease():
     assert "server1" not in cluster.alive()
 
 
-def test_node_exits_soon_without_a_manager_and_at_once_without_the_feature():
+def test_node_exits_soon_without_a_manager():
     cluster = Stoppable()
     cluster.crash_manager()
-    cluster.nodes["server2"].core.manager_link.features -= {features.PLANNED_STOPS}
-    cluster.terminate("server2", within_ms=20)
     cluster.terminate("server1", within_ms=1100)
 
 

@@ -5,10 +5,9 @@ import pytest
 from tests.scenario.recovery.test_restores import NEW, OLD, Durable
 from tests.simulator.processes import MANAGER_PID
 from tests.support.wording import check_wording
-from zkv.core import features, operations
+from zkv.core import operations
 from zkv.core.manager.membership.roster import FORGET_DEAD_MS
 from zkv.core.node.copy_keeper import REPLACED_MS
-from zkv.core.node.replication.backfill_batches import BatchBuilder
 from zkv.text.next_steps import next_steps
 from zkv.text.stale_copies import stale_copy_lines
 
@@ -192,12 +191,7 @@ def test_rule_67_copy_survives_the_death_of_the_source_of_its_backfill(kind):
     assert cluster.adopt() == LARGE
 
 
-@pytest.mark.parametrize("has_old_primary", [False, True])
-def test_learner_that_restarts_before_it_sees_its_promotion_has_the_new_copy(has_old_primary, monkeypatch):
-    if has_old_primary:  # zkv 0.3 marks the end of only one shard
-        mark = BatchBuilder._empty_chunks
-        monkeypatch.setattr(BatchBuilder, "_empty_chunks", lambda self, shards: mark(self, shards[:1]))
-        monkeypatch.setattr(features, "SUPPORTED", features.SUPPORTED - {features.GATEWAY_CALLS, features.CATCH_UP})
+def test_learner_that_restarts_before_it_sees_its_promotion_has_the_new_copy():
     cluster = Cluster(**SLOW_BACKFILL)
     cluster.stop_in_turn("server1")
     cluster.write(LARGE)

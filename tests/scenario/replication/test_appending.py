@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.scenario.harness import S2, Bench, S, T, apply_event, enable_wal
-from zkv.core import features, operations
+from zkv.core import operations
 from zkv.core.node.entries import ABSENT, location_of, pack_entry, unpack_entry
 from zkv.core.node.events import ValuesRead
 from zkv.core.node.node import Node
@@ -28,11 +28,10 @@ SHARD = shard_of(S, 2)
 class Log:
     """The WAL of one node. Each `write` makes a segment and the header of the next."""
 
-    def __init__(self, bench, pid, *, has_format_3=True):
+    def __init__(self, bench, pid):
         self.node = bench.node(pid)
         enable_wal(self.node)
-        if has_format_3:
-            self.node.wal.allow_suffixes()
+        self.node.wal.allow_suffixes()
         self.bodies = {0: self.node.wal.segment_header()}
 
     def write(self):
@@ -69,12 +68,8 @@ class Log:
         return unpack_entry(entry if place is None else with_content(entry, place, self.read(place)))
 
 
-def cluster(*, enabled=features.SUPPORTED, **how):
-    bench = Bench(**{"s": "PB", "t": "PB"} | how)
-    bench.features = enabled
-    for pid in bench.boots.values():
-        bench.welcome(pid)
-    return bench
+def cluster(**how):
+    return Bench(**{"s": "PB", "t": "PB"} | how)
 
 
 def append(bench, *suffixes, at="P"):
@@ -103,10 +98,9 @@ def test_wal_and_stream_bytes_grow_linearly(piece):
     assert [log.replayed() for log in logs] == [bench.held_by("P", S)] * 2
 
 
-@pytest.mark.parametrize(("how", "has_format_3"), [({"enabled": ()}, True), ({}, False), ({"overflow": "disk"}, True)])
-def test_value_is_logged_whole_without_the_feature_or_format_or_with_overflow(how, has_format_3):
-    bench = cluster(**how)
-    log = Log(bench, "B", has_format_3=has_format_3)
+def test_value_is_logged_whole_with_overflow():
+    bench = cluster(overflow="disk")
+    log = Log(bench, "B")
     bench.put("P", S, LONG)
     log.write()
     append(bench, "!")

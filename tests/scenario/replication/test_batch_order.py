@@ -1,7 +1,7 @@
 """Tests that a backup applies the parts of a batch, and the batches that have waited, in order (SAFETY 7, 41)."""
 
 from tests.scenario.harness import Bench, S, T
-from zkv.core import features, operations
+from zkv.core import operations
 from zkv.core.node.peers import flow_control
 from zkv.core.node.storage.suffixes import MIN_BASE_BYTES
 
@@ -10,9 +10,6 @@ LONG = "x" * MIN_BASE_BYTES
 
 def test_appends_and_a_put_of_several_clients_in_one_batch_give_the_backup_the_same_value():
     bench = Bench(s="PB", t="PB")
-    bench.features = features.SUPPORTED
-    for pid in "PB":
-        bench.welcome(pid)
     bench.put("P", S, LONG)
     bench.pause("P")
     bench.op(operations.APPEND, "P", [S], ["a"])

@@ -9,7 +9,6 @@ from tests.scenario.transactions.test_resolve_routes import has_locks
 from tests.scenario.transactions.test_transaction_client import ManagedRunner, at_call
 from tests.scenario.transactions.test_turns import lock
 from zkv.client.transactions.contender import LATE_CLEANUP_S
-from zkv.core import features
 from zkv.core.keys import internal_key
 from zkv.core.node.execution import resolve_routes
 from zkv.core.node.execution.resolver import RETRY_MS, SWEEP_MS
@@ -34,11 +33,9 @@ def outcomes(monkeypatch):
     return sent
 
 
-@pytest.mark.parametrize(("has_feature", "limit", "sizes"), [(True, 256, [4]), (True, 3, [3, 1]), (False, 3, [1] * 4)])
-def test_participants_at_one_node_share_their_messages(monkeypatch, outcomes, has_feature, limit, sizes):
+@pytest.mark.parametrize(("limit", "sizes"), [(256, [4]), (3, [3, 1])])
+def test_participants_at_one_node_share_their_messages(monkeypatch, outcomes, limit, sizes):
     monkeypatch.setattr(resolve_routes, "MAX_PARTICIPANTS", limit)
-    if not has_feature:
-        monkeypatch.setattr(features, "SUPPORTED", features.SUPPORTED - {features.DIRECT_OUTCOMES})
     managed = ManagedCluster(nodes=2, replicas=2, shards=8, scatter_width=1)
     managed.form()
     ManagedRunner(managed).transact(lambda tx: [tx.put(f"key{number}", "new") for number in range(100)])

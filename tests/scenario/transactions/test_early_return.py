@@ -5,7 +5,6 @@ import pytest
 from tests.scenario.harness import S, T
 from tests.scenario.parts import SHARDS
 from tests.scenario.transaction_calls import (
-    NEW,
     OLD,
     RESOLVED_MS,
     Runner,
@@ -23,7 +22,6 @@ from tests.scenario.transactions.test_transaction_outcomes import LAYOUTS
 from zkv.client.events import events_of
 from zkv.client.plans import One
 from zkv.client.transactions.coordinator import execute_atomically
-from zkv.core import features
 from zkv.core.node.execution.blockers import MAX_WAIT_MS
 from zkv.core.node.execution.resolver import ABANDONED_MS, KEPT_RECORDS, RETRY_MS, SWEEP_MS
 from zkv.core.node.storage import locks
@@ -44,12 +42,9 @@ def batch(runner, *ops):
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize("nodes_know_feature", [True, False])
-def test_transaction_takes_three_steps_and_the_home_finishes_it_at_once(layout, nodes_know_feature):
-    bench = cluster(*LAYOUTS[layout], home_finishes=nodes_know_feature)
+def test_transaction_takes_three_steps_and_the_home_finishes_it_at_once(layout):
+    bench = cluster(*LAYOUTS[layout])
     runner = Runner(bench)
-    if not nodes_know_feature:
-        runner.core.state.gate.learn(features.SUPPORTED, runner.clock_ms())
     runner.transact(extend_both)
     assert runner.sent == [GET, PREPARE, PREPARE, COMMIT]
     assert [bench.held_by(pid, T)[1] for pid in LAYOUTS[layout][1]] == ["old+"] * len(LAYOUTS[layout][1])
@@ -283,28 +278,11 @@ def test_finished_intents_are_bounded_and_leave_with_their_shard(monkeypatch):
     assert [finished.first_version(number % 2, b"%d" % number) for number in range(1, 6)] == [None, None, 3, None, 5]
 
 
-def test_home_leaves_the_participants_to_the_client_while_some_node_is_older():
-    bench = cluster(home_finishes=False)
-    Steps(bench).run(3)
-    bench.advance(ABANDONED_MS - 100)
-    assert not [line for line in bench.trace if line.endswith("RESOLVE")]
-    bench.advance(RESOLVED_MS)
-    assert values(bench) == NEW
-
-
-def test_home_finishes_at_once_while_a_manager_has_forgotten_the_features():
+def test_home_finishes_at_once_after_a_restart_of_the_manager():
     bench = cluster()
     runner = Runner(bench)
-    bench.features, bench.manager_boot = (), bench.manager_boot + 1
+    bench.manager_boot += 1
     for pid in "PBQC":
         bench.welcome(pid)
     runner.transact(extend_both)
     assert (runner.sent[-1], bench.held_by("Q", T)[1]) == (COMMIT, "old+")
-
-
-def test_client_that_hears_of_the_feature_after_its_prepare_finishes_the_participants_itself():
-    bench = cluster(home_finishes=False)
-    runner = Runner(bench)
-    runner.before = lambda op: op == COMMIT and runner.core.state.gate.learn(features.SUPPORTED, runner.clock_ms())
-    runner.transact(extend_both)
-    assert (runner.sent[-3:], bench.held_by("Q", T)[1]) == ([COMMIT, FINISH, FINISH], "old+")

@@ -9,8 +9,7 @@ from tests.scenario.transaction_calls import OLD, RESOLVED_MS, Runner, Steps, cl
 from tests.scenario.transactions.test_transaction_drafts import LENGTH, drafts_at, send_draft, take_over
 from tests.simulator.checks.step_work import MeteredNode
 from zkv.client.transactions import portions
-from zkv.core import features
-from zkv.core.limits import GRACE_MS, OLD_TRANSACTION_BYTES, OLD_TRANSACTION_KEYS, SHARE_ENTRIES
+from zkv.core.limits import GRACE_MS, SHARE_ENTRIES
 from zkv.core.node.execution import drafts, parts, step_executor
 from zkv.core.operations import ABORT, ATOMIC, COMMIT, INCR, LOCK, PREPARE
 from zkv.core.protocol.steps import Op, TransactionStep
@@ -168,13 +167,3 @@ def test_node_finishes_only_so_many_entries_in_one_step(monkeypatch):
     assert bench.held_by("P", T)[1] == "old"
     bench.advance(200)
     assert values(bench) == ["new", "new"]
-
-
-@pytest.mark.parametrize(
-    "function", [lambda tx: push(tx, OLD_TRANSACTION_KEYS + 1), lambda tx: tx.put(S, bytes(OLD_TRANSACTION_BYTES))]
-)
-def test_cluster_without_the_feature_keeps_the_old_limits(function):
-    bench = cluster()
-    bench.features -= {features.GATEWAY_CALLS}
-    with pytest.raises(TooLarge, match="upgrade"):
-        Runner(bench).transact(function)

@@ -10,18 +10,15 @@ from zkv.client.plans import One
 from zkv.client.transactions import portions
 from zkv.client.transactions.coordinator import Expectation, execute_atomically
 from zkv.client.transactions.view import read_atomically
-from zkv.core import features, operations
+from zkv.core import operations
 from zkv.core.keys import pack_tuple
 from zkv.core.protocol import wire
 from zkv.errors import AccessDenied, ConditionFailed, TimedOut, ZkvError
 
 
-@pytest.fixture(params=["0.4", "0.3"])
-def bench(request):
-    bench = cluster(tombstone_ms=0)
-    if request.param == "0.3":
-        bench.features -= {features.GATEWAY_CALLS}
-    return bench
+@pytest.fixture
+def bench():
+    return cluster(tombstone_ms=0)
 
 
 def reader(bench, between_requests, may_lock=False):

@@ -3,11 +3,9 @@
 import pytest
 
 from tests.scenario.harness import S2
-from tests.scenario.requests.test_extending import runner_without
 from tests.scenario.transaction_calls import Runner, cluster
-from zkv import Unsupported
 from zkv.client.namespaces import stored_key
-from zkv.core import features, operations
+from zkv.core import operations
 from zkv.core.keys import pack_tuple
 from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of_namespace
@@ -32,15 +30,6 @@ def test_transaction_is_one_step_and_one_replicated_batch():
     assert runner.sent == [operations.ATOMIC]
     assert [line for line in bench.trace if line.endswith(" BATCH")] == ["P -> B BATCH"]
     assert bench.held_by("B", stored_key(IN_S, "order:19"))[1] == "new"
-
-
-def test_transaction_fails_without_the_feature_and_writes_nothing():
-    bench = cluster()
-    runner = runner_without(features.ONE_SHARD, bench)
-    runner.namespace = IN_S
-    with pytest.raises(Unsupported, match=features.ONE_SHARD):
-        runner.transact(place_order)
-    assert bench.held_by("P", stored_key(IN_S, "order:0")) is None
 
 
 @pytest.mark.parametrize("key", ["key", b"key", pack_tuple(("p", 1))], ids=["str", "bytes", "tuple"])

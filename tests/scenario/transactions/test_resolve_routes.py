@@ -20,7 +20,6 @@ from tests.scenario.transaction_calls import (
     write_both,
 )
 from tests.scenario.transactions.test_transaction_client import ManagedRunner, Stopped, at_call
-from zkv.core import features
 from zkv.core.node.execution.resolver import ABANDONED_MS, RETRY_MS
 from zkv.core.node.memory.memory_limit import WAITS_FOR_ROOM, MemoryLimit
 from zkv.core.protocol import wire
@@ -73,17 +72,6 @@ def test_another_member_relays_the_outcome_without_a_manager(steps, outcome):
     bench.advance(RESOLVED_MS)
     assert values(bench) == outcome
     assert not leftovers(live_nodes(bench))
-
-
-def test_nothing_is_relayed_before_the_feature_is_enabled():
-    bench = cluster()
-    bench.features = features.SUPPORTED - {features.RESOLVE_RELAYS}
-    for pid in "PBQC":
-        bench.node(pid).manager_link.features = frozenset(bench.features)
-    bench.drop("P", "Q")
-    Steps(bench).run(3)
-    bench.advance(RESOLVED_MS)
-    assert {line for line in bench.trace if line.endswith("RESOLVE")} == {"P -> Q RESOLVE", "Q -> P RESOLVE"}
 
 
 @pytest.mark.parametrize("waiting", ["participant", "home"])

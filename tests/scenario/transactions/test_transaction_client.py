@@ -2,7 +2,7 @@
 
 import sys
 from contextlib import contextmanager, suppress
-from itertools import count, product
+from itertools import count
 
 import pytest
 
@@ -15,16 +15,18 @@ from tests.scenario.transaction_calls import (
     Runner,
     Steps,
     cluster,
+    delay_outcomes,
     extend_both,
     leftovers,
-    live_nodes,
     put,
     values,
     write_both,
 )
+from zkv.client.plans import One
+from zkv.client.transactions.coordinator import execute_atomically
 from zkv.core.node.storage import sessions
 from zkv.core.node.storage.wal_buffer import DiskStatus
-from zkv.core.operations import ABORT, ATOMIC, COMMIT, FINISH, GET, LOCK, PREPARE
+from zkv.core.operations import ABORT, ATOMIC, COMMIT, FINISH, GET, LOCK, PREPARE, PUT
 from zkv.errors import OutOfMemory, ZkvError
 
 ONCE = ["old+", "old+"]
@@ -66,19 +68,15 @@ def interrupted_at(point, is_armed):
         sys.settrace(former)
 
 
+def put_both(runner):
+    """Write S and T in an atomic batch. It needs their versions, and so sends FINISH to the participant."""
+    plans = [One(PUT, key, None, value="new") for key in (S, T)]
+    runner._run(execute_atomically(runner, plans, 5000.0))
+
+
 def set_disk(bench, pid, *, has_failed):
     """Let a node with `--durability disk` refuse all writes, or accept them again."""
     bench.node(pid).state.wal.disk = DiskStatus(is_full=has_failed, refuses_writes=has_failed)
-
-
-def test_transaction_on_older_nodes_takes_five_steps_and_leaves_nothing():
-    bench = cluster(home_finishes=False)
-    runner = Runner(bench)
-    runner.transact(extend_both)
-    assert runner.sent == [GET, PREPARE, PREPARE, COMMIT, FINISH, FINISH]
-    bench.advance(300)
-    assert values(bench) == ONCE
-    assert not leftovers(live_nodes(bench))
 
 
 # --- rule 43 ----------------------------------------------------------------------------------------------------------
@@ -154,20 +152,22 @@ def test_rule_46_participant_is_prepared_only_after_the_home():
 
 
 def test_rule_46_client_keeps_the_record_if_a_participant_does_not_finish():
-    bench = cluster(home_finishes=False)
+    bench = cluster()
+    bench.drop(kind="RESOLVE")
     runner = Runner(bench)
-    runner.after = lambda op: op == COMMIT and (bench.drop("c", "Q"), bench.drop(kind="RESOLVE"))
-    runner.transact(write_both)
+    runner.after = lambda op: op == COMMIT and bench.drop("c", "Q")
+    put_both(runner)
     bench.heal()
     bench.advance(RESOLVED_MS)
     assert values(bench) == NEW
 
 
 def test_rule_46_client_keeps_the_record_if_a_participant_refuses_to_finish():
-    bench = cluster(home_finishes=False)
+    bench = cluster()
     runner = Runner(bench)
-    runner.after = lambda op: op == COMMIT and set_disk(bench, "Q", has_failed=True)
-    runner.transact(write_both)
+    runner.before = lambda op: op == COMMIT and set_disk(bench, "Q", has_failed=True)
+    put_both(runner)
+    assert (runner.sent[-1], bench.held_by("Q", T)[1]) == (FINISH, "old")
     set_disk(bench, "Q", has_failed=False)
     bench.advance(RESOLVED_MS)
     assert values(bench) == NEW
@@ -187,9 +187,9 @@ def test_conflict_at_a_participant_releases_the_home_at_once():
 # --- rule 48 ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("number", "home_finishes"), [*product(range(2, 7), [False]), *product(range(2, 5), [True])])
-def test_rule_48_lost_reply_to_any_step_does_not_repeat_the_transaction(number, home_finishes):
-    bench = cluster(home_finishes=home_finishes)
+@pytest.mark.parametrize("number", range(2, 5))
+def test_rule_48_lost_reply_to_any_step_does_not_repeat_the_transaction(number):
+    bench = cluster()
     runner = Runner(bench)
     runner.lose_reply_to(number)
     runner.transact(extend_both)
@@ -197,14 +197,27 @@ def test_rule_48_lost_reply_to_any_step_does_not_repeat_the_transaction(number, 
     assert values(bench) == ONCE
 
 
+def test_rule_48_lost_reply_to_finish_does_not_repeat_the_batch():
+    bench = cluster()
+    delay_outcomes(bench)
+    runner = Runner(bench)
+    runner.lose_reply_to(4)
+    put_both(runner)
+    assert bench.lost
+    assert (runner.sent, values(bench)) == ([PREPARE, PREPARE, COMMIT, FINISH], NEW)
+
+
 @pytest.mark.parametrize("step", [ATOMIC, COMMIT], ids=["atomic", "commit"])
 def test_rule_48_commit_without_a_reply_is_neither_aborted_nor_repeated(step):
-    bench = cluster(home_finishes=False)
+    bench = cluster()
+    delay_outcomes(bench)
     runner = Runner(bench)
-    runner.before = lambda op: op == step and bench.drop("P", "c", "REPLY")
-    runner.after = lambda op: op == step and bench.heal()
+    faults = []
+    runner.before = lambda op: op == step and faults.append(bench.drop("P", "c", "REPLY"))
+    runner.after = lambda op: op == step and bench.heal(faults.pop())
     function = extend_both if step == COMMIT else lambda tx: tx.put(S, tx.get(S) + "+")
     outcome = outcome_of(runner, function, timeout_ms=500)
+    bench.heal()
     bench.advance(RESOLVED_MS)
     assert values(bench) == (ONCE if step == COMMIT else ["old+", "old"])
     assert outcome == "unknown"
@@ -212,7 +225,8 @@ def test_rule_48_commit_without_a_reply_is_neither_aborted_nor_repeated(step):
 
 def test_rule_48_exception_during_the_commit_does_not_abort():
     """A signal handler, such as that of a task's time limit, can raise any exception while the client waits."""
-    bench = cluster(home_finishes=False)
+    bench = cluster()
+    outcomes = delay_outcomes(bench)
     runner = Runner(bench)
 
     def interrupt():
@@ -221,13 +235,14 @@ def test_rule_48_exception_during_the_commit_does_not_abort():
     runner.after = lambda op: op == COMMIT and interrupt()
     with pytest.raises(InterruptedError):
         runner.transact(write_both)
+    bench.heal(outcomes)
     bench.advance(RESOLVED_MS)
     assert values(bench) == NEW
 
 
 @pytest.mark.extended
 def test_rule_48_client_sends_no_abort_once_it_has_sent_commit():
-    """Nodes of zkv 0.2 obey every ABORT, so the client must be right by itself. Every later line is tried."""
+    """The client does not rely on the nodes to ignore such an ABORT. Every later line is tried."""
     for point in count(1):
         bench = cluster()
         runner = Runner(bench)
@@ -272,10 +287,20 @@ def test_rule_48_function_does_not_run_again_when_the_result_of_its_commit_is_lo
 
 def test_rule_48_outcome_of_an_earlier_attempt_does_not_affect_the_next():
     """The nodes abort the first attempt. A DISCARD for it arrives when the second attempt has committed."""
-    bench = cluster(home_finishes=False)
+    bench = cluster()
     runner, discards = Runner(bench), bench.drop("P", "Q", "RESOLVE")
     runner.before = at_call(runner, 3, lambda: (bench.advance(RESOLVED_MS), bench.heal(discards)))
-    runner.after = lambda op: op == COMMIT and len(runner.sent) > 3 and bench.replay(bench.lost[0])
+
+    def submit(call):
+        is_second_commit = runner.sent[-1] == COMMIT and len(runner.sent) > 3
+        if is_second_commit:
+            outcomes = delay_outcomes(bench)
+        Runner.submit(runner, call)
+        if is_second_commit:
+            bench.replay(bench.lost[0])
+            bench.heal(outcomes)
+
+    runner.submit = submit
     runner.transact(write_both)
     assert values(bench) == NEW
 

@@ -9,12 +9,11 @@ import pytest
 from tests.scenario.collection_calls import op
 from tests.scenario.harness import S, T
 from tests.scenario.memory.test_overflow import LONG, Disk
-from tests.scenario.requests.test_extending import runner_without
 from tests.scenario.transaction_calls import ROW1, Runner, cluster
 from zkv.client.transactions import collection_writes
-from zkv.core import features, operations
+from zkv.core import operations
 from zkv.core.protocol import wire
-from zkv.errors import Unsupported, UsageError, WrongType
+from zkv.errors import UsageError, WrongType
 
 KEY = (S, 1)
 """The key that is stored as `ROW1`."""
@@ -257,15 +256,6 @@ def test_invalid_argument_is_refused_before_anything_is_sent(function):
     with pytest.raises(UsageError):
         runner.transact(function)
     assert not runner.sent
-
-
-def test_older_nodes_lack_only_the_kind_and_the_blind_put_that_keeps_the_ttl():
-    runner = runner_without(features.KIND_AND_VALUE, cluster())
-    for function in (lambda tx: tx.kind(S), lambda tx: tx.put(S, 1, keep_ttl=True)):
-        with pytest.raises(Unsupported):
-            runner.transact(function)
-    runner.transact(lambda tx: (tx.append(S, "+"), tx.append(S, "+"), tx.put(T, 1, if_present=True, keep_ttl=True)))
-    runner.transact(lambda tx: (tx.touch(T, 5), tx.incr(T), tx.ttl(T), tx.delete(S), tx.incr(S), tx.incr(S)))
 
 
 def test_kind_leaves_a_spilled_value_on_disk_and_an_evaluation_after_a_touch_loads_it():

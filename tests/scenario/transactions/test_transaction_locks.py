@@ -5,7 +5,19 @@ import pytest
 from tests.scenario.harness import S2, S3, S, T
 from tests.scenario.memory.test_overflow import LONG, Disk
 from tests.scenario.requests.test_multi_shard_scan import survey
-from tests.scenario.transaction_calls import NEW, ROW1, ROW2, Steps, ask_range, cluster, put, read, read_range, values
+from tests.scenario.transaction_calls import (
+    NEW,
+    ROW1,
+    ROW2,
+    Steps,
+    ask_range,
+    cluster,
+    delay_outcomes,
+    put,
+    read,
+    read_range,
+    values,
+)
 from zkv.core import operations
 from zkv.core.keys import PREFIX, internal_key
 from zkv.core.node.execution.blockers import MAX_WAIT_MS
@@ -193,15 +205,16 @@ READS = {
 
 @pytest.mark.parametrize("kind", READS)
 def test_rule_45_read_of_an_unfinished_write_is_refused_or_follows_it(kind):
-    bench = cluster(home_finishes=False)
-    steps = Steps(bench).run(3)
+    bench = cluster()
+    outcomes = delay_outcomes(bench)
+    Steps(bench).run(3)
     assert bench.get("P", S).value == "new"
     refused = READS[kind](bench)
     bench.advance(MAX_WAIT_MS + 1)
     assert refused.status == "BUSY"
     waiting = READS[kind](bench)
     assert waiting.status == "UNANSWERED"
-    steps.finish("t")
+    bench.heal(outcomes)
     assert waiting.status == "OK"
 
 
@@ -215,13 +228,14 @@ def test_rule_45_reads_that_no_prepared_write_affects_do_not_wait():
 
 
 def test_rule_45_backup_redirects_a_read_of_a_prepared_write():
-    bench = cluster(home_finishes=False)
+    bench = cluster()
+    outcomes = delay_outcomes(bench)
     bench.get_any("C", T)
     bench.advance(200)
     assert bench.get_any("C", T).value == "old"
-    steps = Steps(bench).run(3)
+    Steps(bench).run(3)
     assert bench.get_any("C", T).status == "MOVED"
-    steps.run(start=3)
+    bench.heal(outcomes)
     bench.advance(200)
     assert bench.get_any("C", T).value == "new"
 

@@ -10,6 +10,7 @@ from tests.scenario.transaction_calls import (
     RESOLVED_MS,
     Steps,
     cluster,
+    delay_outcomes,
     leftovers,
     live_nodes,
     primary,
@@ -29,12 +30,15 @@ def outcome_after(steps):
 # --- a client that stops ----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("home_finishes", [True, False])
+@pytest.mark.parametrize("loses_outcomes", [False, True], ids=["reported", "lost"])
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("stop", range(1, 6))
-def test_nodes_resolve_a_transaction_whose_client_stops(stop, layout, home_finishes):
-    bench = cluster(*LAYOUTS[layout], home_finishes=home_finishes)
+def test_nodes_resolve_a_transaction_whose_client_stops(stop, layout, loses_outcomes):
+    bench = cluster(*LAYOUTS[layout])
+    if loses_outcomes:
+        bench.drop(kind="RESOLVE")
     Steps(bench).run(stop)
+    bench.heal()
     bench.advance(RESOLVED_MS)
     assert values(bench) == outcome_after(stop)
     assert not leftovers(live_nodes(bench))
@@ -117,7 +121,8 @@ def move_by_backfill(bench):
 @pytest.mark.parametrize("change", [take_over, move_by_backfill])
 @pytest.mark.parametrize("stop", range(1, 5))
 def test_rule_43_locks_follow_the_shard_between_any_two_steps(stop, change):
-    bench = cluster(home_finishes=False)
+    bench = cluster()
+    delay_outcomes(bench)
     steps = Steps(bench).run(stop)
     change(bench)
     for shard, key, is_locked in (("s", S, stop < 3), ("t", T, 2 <= stop < 4)):
@@ -185,11 +190,13 @@ def test_rule_46_commit_requires_the_last_version_of_a_prepared_record():
 
 
 def test_rule_46_committed_record_is_not_aborted_or_replaced():
-    bench = cluster(home_finishes=False)
+    bench = cluster()
+    bench.drop(kind="RESOLVE")
     steps = Steps(bench).run(2)
     steps.version = steps.commit().version + 1
     steps.abort("s")
     steps.lock("s", put(S))
+    bench.heal()
     bench.advance(2 * RESOLVED_MS)
     assert values(bench) == NEW
 
@@ -198,12 +205,14 @@ def test_rule_46_committed_record_is_not_aborted_or_replaced():
 @pytest.mark.parametrize("shards", ["s", "t", "st", "ts"])
 @pytest.mark.parametrize("stop", [2, 3, 4])
 def test_rule_46_abort_at_any_moment_leaves_all_writes_or_none(stop, shards, layout):
-    bench = cluster(*LAYOUTS[layout], home_finishes=False)
+    bench = cluster(*LAYOUTS[layout])
+    outcomes = delay_outcomes(bench)
     steps = Steps(bench).run(stop)
     for shard in shards:
         assert steps.abort(shard).status == "OK"
     if stop == 2 and steps.commit().status == "OK":
         steps.run(start=3)
+    bench.heal(outcomes)
     bench.advance(RESOLVED_MS)
     assert values(bench) == (OLD if stop == 2 and "s" in shards else NEW)
     assert not leftovers(live_nodes(bench))

@@ -14,6 +14,7 @@ from tests.scenario.transaction_calls import (
     Steps,
     ask_range,
     cluster,
+    delay_outcomes,
     leftovers,
     live_nodes,
     primary,
@@ -74,11 +75,12 @@ def test_rule_42_prepare_is_not_acknowledged_before_the_backup_has_it():
 
 
 def test_rule_42_repeated_finish_waits_for_the_commit_of_the_first():
-    bench = cluster(home_finishes=False)
+    bench = cluster()
+    delay_outcomes(bench)
     steps = Steps(bench).run(3)
     bench.hold("Q", "C", "BATCH")
     steps.finish("t")
-    assert steps.finish("t").status == "UNANSWERED", "the client would delete the record while C has the intent"
+    assert steps.finish("t").status == "UNANSWERED", "C still has the intent, and could give its writes other versions"
 
 
 def test_rule_42_range_waits_for_the_commit_of_a_delete():

@@ -7,7 +7,7 @@ from tests.scenario.transaction_calls import RESOLVED_MS, Runner, cluster, lefto
 from zkv.client.plans import One
 from zkv.client.transactions.coordinator import execute_atomically
 from zkv.client.transactions.watched_keys import WatchedKeyChanged, observe
-from zkv.core import features, operations
+from zkv.core import operations
 from zkv.core.node.storage import dropped_tombstones
 from zkv.core.node.storage.dropped_tombstones import DroppedTombstones
 from zkv.core.shardmap import shard_of
@@ -17,12 +17,9 @@ MISSING, *NEIGHBOURS = [key for key in (f"gone{'x' * n}" for n in range(60)) if 
 DROPPED_MS = 1500
 
 
-@pytest.fixture(params=["0.4", "0.3"])
-def bench(request):
-    bench = cluster(others="L", tombstone_ms=100)
-    if request.param == "0.3":
-        bench.features -= {features.GATEWAY_CALLS}
-    return bench
+@pytest.fixture
+def bench():
+    return cluster(others="L", tombstone_ms=100)
 
 
 class Watcher:

@@ -79,7 +79,7 @@ class ReplyChecker:
         places = range(len(of)) if indices is None else indices
         if batch:
             self._commits.attempts[client, batch].add(attempt)
-        shows = op not in operations.SHARD_READS and op != operations.AWAIT
+        shows = op not in operations.SHARD_READS
         # If a request arrives twice, the reply may belong to the first copy. That of a write may even have come on the
         # client's other connection, because its result is stored.
         earlier = self._requests.get((route, number, attempt))
@@ -87,7 +87,6 @@ class ReplyChecker:
         if batch:
             arrival = self._arrivals.setdefault((core.boot, client, number, attempt), arrival)
         # A watch promises only committed events, and the reply to a SURVEY names the shards that it serves.
-        # That to an AWAIT has no data: it only prompts the client to try a pop.
         leased = () if op in (operations.GET_STALE, operations.SURVEY, *operations.LONG_POLLS) else of
         newest = list(map(self._commits.newest_version, leased, keys)) if shows and not batch else ()
         newest = () if op == operations.RANGE else newest  # its key is only a bound

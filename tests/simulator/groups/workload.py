@@ -65,7 +65,7 @@ class GroupWorkload(ClientWorkload):
 
     def new_owner(self) -> Owner:
         """Return a new client."""
-        return Owner(self._new_client(), shares_waits=True)
+        return Owner(self._new_client())
 
     def _start(self, role: Callable[[Owner], None]) -> None:
         owner = self.new_owner()

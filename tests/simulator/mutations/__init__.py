@@ -21,7 +21,6 @@
 - `work_catalog`: mutations that make the work of a step unbounded.
 - `health_catalog`: mutations that make the status hide a stall, or report one that has ended.
 - `access_catalog`: mutations that let a user reach more than its namespaces.
-- `old_names`: the former names of renamed mutations.
 - `patch`: reversible changes to classes, modules and tables, with which mutations are applied.
 - `search`: the search for seeds that detect a mutation, or that cover rare situations.
 """

@@ -4,8 +4,7 @@ guarantees.
 A mutation is a function that uses a `Patch` to put one plausible bug into the production code. Its docstring describes
 that bug. A run without violations is evidence of correctness only if the same checks detect these bugs.
 
-The names of the mutations are the values of `python -m tests.simulator --plant`. If you rename one, add it to
-`old_names`.
+The names of the mutations are the values of `python -m tests.simulator --plant`.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from zkv.client.transactions.commit import Conflict, Prepared, TransactionAttemp
 from zkv.client.transactions.coordinator import ID_BYTES, Coordinator
 from zkv.client.transactions.footprint import Share
 from zkv.core import operations
-from zkv.core.client.calls import Call, OpResult
+from zkv.core.client.calls import Call
 from zkv.core.node.execution import lock_queue, resolver, room, staging, step_executor
 from zkv.core.node.execution.lock_queue import LockQueue
 from zkv.core.node.execution.order import RequestOrder
@@ -428,7 +428,7 @@ def rule_46_committed_record_aborted(patch: Patch) -> None:
 
 
 def _discard_on_abort(patch: Patch) -> None:
-    """Let a participant discard a prepared intent when a client sends ABORT, as the nodes of zkv 0.2 do."""
+    """Let a participant discard a prepared intent when a client sends ABORT."""
     patch.set(StepExecutor, "_abort", StepExecutor.discard)
 
 
@@ -480,22 +480,11 @@ def rule_46_client_deletes_record_early(patch: Patch) -> None:
 
     def finish(self: TransactionAttempt, home: int, others: Mapping[int, Share], needs_versions: bool) -> _Sending:
         finished = yield from former(self, home, others, needs_versions)
-        if not self._home_finishes and len(finished) < len(others):
+        if len(finished) < len(others):
             yield from self._clean_up(operations.FINISH, [home])
         return finished
 
     patch.set(TransactionAttempt, "_finish", finish)
-
-
-@transaction_mutation
-def rule_46_refused_finish_counts(patch: Patch) -> None:
-    """The client takes the refusal of a FINISH for its success."""
-
-    def finish_participants(self: TransactionAttempt, shards: Sequence[int]) -> _Sending:
-        replies = yield from self._clean_up(operations.FINISH, shards)
-        return {shard: None for shard, reply in zip(shards, replies, strict=True) if isinstance(reply, OpResult)}
-
-    patch.set(TransactionAttempt, "_finish_participants", finish_participants)
 
 
 @transaction_mutation

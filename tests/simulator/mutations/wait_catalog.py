@@ -25,7 +25,6 @@ from zkv.core.node.waits.prefixes import PrefixInterest, PrefixInterests
 from zkv.core.node.waits.recent_keys import RecentKeys
 from zkv.core.node.waits.subscriptions import Subscriptions
 from zkv.core.node.waits.watch import Watches
-from zkv.core.protocol import wire
 
 
 def _replace_awaited_version(patch: Patch, replace: Callable[[int, int], int]) -> None:
@@ -156,7 +155,7 @@ def rule_55_silence_taken_for_an_answer(patch: Patch) -> None:
 @transaction_mutation
 def rule_55_lost_poll_noticed_late(patch: Patch) -> None:
     """A client waits for the reply to a poll for ten seconds, although a node holds it for only one."""
-    patch.set(sending, "held_ms", lambda op: wire.IDLE_POLL_MS * (op in (operations.AWAIT, operations.POLL)))
+    patch.set(sending, "held_ms", lambda op: 10_000.0 if op == operations.POLL else 0.0)
 
 
 def _overlook_due_jobs(patch: Patch, is_overlooked: Callable[[job_lines.Job], bool]) -> None:

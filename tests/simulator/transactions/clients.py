@@ -125,7 +125,6 @@ class ClientWorkload(ABC):
     def _before_call(self, client: ClientProcess, plan: One[Any] | Many[Any]) -> None:
         """Sometimes kill or pause a client before it sends a step, or while the step is in flight."""
         rng = self.rng
-        # With nodes of zkv 0.3, which have no namespaces in braces, a client locks and prepares missing watched keys.
         needs_one_step = is_one_shard(InNamespace.namespace)
         if plan.op == operations.PREPARE and needs_one_step and plan is not self.actions.groups.last_step:
             raise Violation("wrong-shard", f"a transaction in {InNamespace.namespace} does not commit in one step")
@@ -143,7 +142,7 @@ class ClientWorkload(ABC):
             self._on_hesitation()
 
     def _abort_at_random(self, client: ClientProcess, plan: One[Any] | Many[Any]) -> None:
-        """Sometimes send ABORT to some shards of a transaction, whatever its state, as a client of 0.2.0 can."""
+        """Sometimes send ABORT to some shards of a transaction, whatever its state. Nodes must withstand that."""
         rng = self.rng
         sent = [plan.key] if isinstance(plan, One) else plan.keys
         assert isinstance(sent[0], bytes)

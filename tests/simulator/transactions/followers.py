@@ -88,7 +88,7 @@ class _Follower(FollowerOperations):
     """The follower of a reader. If it starts after 0-0, it does not ask for the streams that are already forgotten."""
 
     def __init__(self, reader: _Reader, after: bytes | None, *, from_start: bool) -> None:
-        owner = WaitingOwner(reader.client, shares_waits=True)
+        owner = WaitingOwner(reader.client)
         owner.namespace = InNamespace.namespace
         super().__init__(cast(CollectionOwner, owner), reader.stream.key, after, from_start=from_start)
         self._reader = reader

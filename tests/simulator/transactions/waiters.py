@@ -73,7 +73,7 @@ class Owner(InNamespace, WaitingOwner, FirstOperations):
 
 
 class _Queue(QueueOperations):
-    """A queue under a bytes key, which has never had jobs of zkv 0.1. Its worker raises errors instead of warnings."""
+    """A queue under a bytes key. Its worker raises errors instead of warnings."""
 
     _has_connected = property(lambda self: False, lambda self, value: None)
 
@@ -367,7 +367,7 @@ class Waiters:
     def _new_owner(self) -> Owner:
         process = ClientProcess(self._sim, f"client-a{next(self._numbers)}", subscribed=self._rng.random() < 0.8)
         self._sim.processes[process.pid] = process
-        self._owners.append(Owner(process, shares_waits=self._rng.random() < 0.8))
+        self._owners.append(Owner(process))
         return self._owners[-1]
 
     def _run(self, owner: Owner, procedure: Procedure[None]) -> None:

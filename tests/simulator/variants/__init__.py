@@ -1,4 +1,4 @@
-"""The parts of a simulation run, each of which adds one feature to the standard workload and faults.
+"""The parts of a simulation run, each of which adds one subject to the standard workload and faults.
 
 - `bulk_run`: a separate kind of run, with much data and without parts or random faults.
 - `cached_run`: clients that cache their reads.

@@ -324,7 +324,7 @@ def _late_watches(run: BulkRun) -> None:
 
 
 def _ordinary_watches(run: BulkRun) -> None:
-    """Write one batch while many WATCH requests wait, as those of zkv 0.2 do."""
+    """Write one batch while many WATCH requests wait, as those of watches that back off do."""
     run.start()
     numbers = range(1000, 1000 + WAITERS)
     tokens = run.tokens()

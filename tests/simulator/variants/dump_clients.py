@@ -131,8 +131,6 @@ class SimulatedDump(SimulatedCommand):
         """The shards whose pages are being fetched."""
         self._cut_ms = sim.clock.now_ms
         """When the last HOLD began. Every snapshot is from a later time."""
-        self.names_rounds = True
-        """If not, the nodes treat the dump as one of zkv 0.4, and it treats them as nodes of that release."""
         self._last: dict[int, tuple[float, int]] = {}
         """Shard -> (true time, highest cluster time of any node) when its last page arrived."""
         super().__init__(sim, pid, on_done)
@@ -171,11 +169,8 @@ class SimulatedDump(SimulatedCommand):
 
     def _before_call(self, _: ClientProcess, plan: Any) -> None:
         self._requested = plan.shards if plan.op == operations.SCAN else ()
-        if plan.op == operations.BARRIER:
-            if plan.values[0] % KINDS == HOLD:
-                self._cut_ms = self.sim.clock.now_ms
-            if not self.names_rounds:
-                plan.values = None
+        if plan.op == operations.BARRIER and plan.values[0] % KINDS == HOLD:
+            self._cut_ms = self.sim.clock.now_ms
 
     def _on_progress(self, state: Dumped) -> None:
         self._state = state

@@ -272,7 +272,7 @@ class DumpPart(Part):
         assert ledger is not None
         for dump in self.dumps:
             complete = dump.snapshots()
-            if complete and dump.names_rounds:
+            if complete:
                 check_one_moment(complete, sim.history, ledger)
                 sim.counters["dump moments checked"] += 1
             for snapshot in complete:
