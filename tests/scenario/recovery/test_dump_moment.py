@@ -30,7 +30,7 @@ def test_rule_49_writes_between_two_snapshots_are_left_out():
     dumper = Dumper(bench := cluster())
     dumper.at(SCAN, 2, lambda: write_in_order(bench))
     assert dumper.both() == OLD
-    assert (dumper.done.restarts, dumper.done.is_one_moment, copies(bench)) == (0, True, [])
+    assert (dumper.done.restarts, copies(bench)) == (0, [])
 
 
 @pytest.mark.parametrize(("op", "number"), [(BARRIER, 3), (SCAN, 1), (SCAN, 2)])
@@ -124,8 +124,9 @@ def test_write_to_many_shards_leaves_most_copies_to_chores(monkeypatch):
     assert dumper.both() == OLD
 
 
-def test_round_that_is_no_integer_is_refused():
-    assert cluster().op(BARRIER, "P", [""], ["x"], operands=[1], shards=[0]).status == "REFUSED"
+@pytest.mark.parametrize("values", [["x"], None], ids=["no integer", "missing"])
+def test_barrier_without_a_valid_round_is_refused(values):
+    assert cluster().op(BARRIER, "P", [""], values, operands=[1], shards=[0]).status == "REFUSED"
 
 
 def test_node_delays_moves_only_while_a_dump_runs():

@@ -109,13 +109,19 @@ def take_over(bench):
     bench.advance(50)
 
 
-def move_by_backfill(bench):
-    bench.start("L")
-    bench.change(s="PB+L", t="QC+L")
+def move_by_backfill(bench, s="L", t="K"):
+    for pid in sorted({s, t}):
+        bench.start(pid)
+    bench.change(s=f"PB+{s}", t=f"QC+{t}")
     bench.advance(200)
-    assert bench.filled == {"s": {"L"}, "t": {"L"}}
-    bench.change(s="LB", t="LC")
+    assert bench.filled == {"s": {s}, "t": {t}}
+    bench.change(s=f"{s}B", t=f"{t}C")
     bench.advance(50)
+
+
+def move_to_one_node(bench):
+    """The home then finishes the participant without a message."""
+    move_by_backfill(bench, s="L", t="L")
 
 
 @pytest.mark.parametrize("change", [take_over, move_by_backfill])
@@ -133,7 +139,7 @@ def test_rule_43_locks_follow_the_shard_between_any_two_steps(stop, change):
     assert values(bench) == NEW
 
 
-@pytest.mark.parametrize("change", [take_over, move_by_backfill])
+@pytest.mark.parametrize("change", [take_over, move_by_backfill, move_to_one_node])
 @pytest.mark.parametrize("stop", range(1, 6))
 def test_new_primaries_resolve_a_transaction_whose_client_stops(stop, change):
     bench = cluster(tombstone_ms=1000)
