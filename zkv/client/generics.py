@@ -1,7 +1,7 @@
 """Make public classes generic without deriving them from `typing.Generic` at run time.
 
-Programs for zkv 0.4 may contain `class Orders(Generic[T], WorkQueue)`, which Python refuses if the second base derives
-from the first. Like `list`, our classes therefore merely accept type arguments.
+Type checkers accept `Hash[str]`, because the type variables have defaults. Before Python 3.13, `typing.Generic` would
+refuse that at run time. Like `list`, our classes therefore accept any type arguments.
 """
 
 from types import GenericAlias

@@ -98,9 +98,8 @@ def _large_shard_steps(
     """Read a part of a shard that has `width` cursors, from the one at `offset`. Return keys and the next offset or 0.
 
     The node must not sort the shard again for each call. All offsets of a listing therefore have the same remainder
-    modulo `ids`, which is the id of its scan. An offset stands for the same hash as in earlier releases, so clients of
-    different releases can continue each other's listings: the id is a part of the place, except in a one-shard
-    namespace.
+    modulo `ids`, which is the id of its scan. The id is a part of the place, except in a one-shard namespace. Clients
+    continue each other's listings, so the hash for which an offset stands must not change.
     """
     ids = width // SHARD_PLACES
     hashes = (2**64 + width - 1) // width  # for each offset, rounded up

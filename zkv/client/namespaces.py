@@ -27,7 +27,7 @@ from zkv.core.keys import (
     with_partition_prefix,
     without_partition_prefix,
 )
-from zkv.core.namespaces import QualifiedKey, hidden_from, owner_of, prefix_of, split
+from zkv.core.namespaces import QualifiedKey, owner_of, prefix_of, split
 from zkv.core.protocol import wire
 from zkv.core.settings import MAX_KEY_BYTES
 from zkv.core.shardmap import ShardMap, shard_of, shard_of_namespace
@@ -70,26 +70,16 @@ def in_namespace(namespace: str, plan: Any) -> Any:
     return plan
 
 
-def strip_namespace(prefix: StoredKey, keys: Sequence[Any], *columns: Sequence[Any]) -> list[Any]:
-    """Strip the namespace from the keys that a node returned for the stored prefix `prefix`. Return [keys, *columns].
-
-    Tuple keys stay packed. Nodes of zkv 0.1 also return namespaced keys to a client without a namespace. Those rows
-    are dropped.
-    """
+def strip_namespace(prefix: StoredKey, keys: list[Any]) -> list[Any]:
+    """Strip the namespace from the keys that a node returned for the stored prefix `prefix`. Tuple keys stay packed."""
     namespace, rest = split(prefix)
-    if namespace is not None:
-        if is_tuple(prefix):
-            added = prefix_of(namespace).encode()
-            return [[without_partition_prefix(key, added) for key in keys], *columns]
-        prefix_length = len(prefix) - len(rest)
-        return [[key[prefix_length:] for key in keys], *columns]
-    hidden = hidden_from(prefix)
-    if hidden:
-        indexes = [index for index, key in enumerate(keys) if not key.startswith(hidden)]
-        if len(indexes) < len(keys):
-            # A column that was not requested is empty.
-            return [[column[index] for index in indexes] if column else column for column in (keys, *columns)]
-    return [keys, *columns]
+    if namespace is None:
+        return keys
+    if is_tuple(prefix):
+        added = prefix_of(namespace).encode()
+        return [without_partition_prefix(key, added) for key in keys]
+    prefix_length = len(prefix) - len(rest)
+    return [key[prefix_length:] for key in keys]
 
 
 def _prefix_single(prefix: str, plan: One[Any]) -> One[Any]:

@@ -16,7 +16,7 @@ from zkv.core.shardmap import ShardMap, shard_of
 
 
 def read_usage(client: ClientIdentity, namespaces: Sequence[str]) -> Procedure[tuple[list[NodeUsage], ShardMap]]:
-    """Return the reply of each primary, and the shard map. Raises Unsupported if the cluster has nodes of zkv 0.3."""
+    """Return the reply of each primary, and the shard map."""
 
     def steps(shard_map: ShardMap) -> Procedure[tuple[list[NodeUsage], ShardMap]]:
         shards = [owned[0] for owned in shard_map.by_primary.values() if owned]
@@ -30,7 +30,7 @@ def read_usage(client: ClientIdentity, namespaces: Sequence[str]) -> Procedure[t
 
 
 def read_rooms(client: ClientIdentity, namespace: str) -> Procedure[list[Room]]:
-    """Return each primary's limits for a namespace. Raises Unsupported if the cluster has nodes before zkv 0.5."""
+    """Return each primary's limits for a namespace."""
 
     def steps(shard_map: ShardMap) -> Procedure[list[Room]]:
         shards = [owned[0] for owned in shard_map.by_primary.values() if owned]
@@ -44,7 +44,7 @@ def read_rooms(client: ClientIdentity, namespace: str) -> Procedure[list[Room]]:
 
 
 def read_size(client: ClientIdentity, key: Key) -> Procedure[int | None]:
-    """Return the bytes that one replica uses for a key, or None if it is missing. Raises Unsupported likewise."""
+    """Return the bytes that one replica uses for a key, or None if it is missing."""
 
     def steps(shard_map: ShardMap) -> Procedure[int | None]:
         stored = stored_key(client.namespace, checked_key(key))

@@ -199,5 +199,3 @@ KEPT_MESSAGES_S: Final = 30.0
 RANDOM_ITEMS: Final = 100_000
 RANDOM_BYTES: Final = 64 * MIB
 """The reply to a negative count of SRANDMEMBER and its like, which repeats items."""
-RANDOM_POP_MEMBERS: Final = 1024
-"""While the cluster lacks `gateway-calls-2`, SPOP reads the whole set. From a larger one, it takes the last members."""

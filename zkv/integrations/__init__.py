@@ -10,7 +10,6 @@ optuna      a journal backend for Optuna
 torch       a store and a rendezvous backend for torch.distributed
 torchrun    the entry point of `torchrun --rdzv-backend=zkv`
 clients     per-process clients that the adapters share
-counters    expiring counters that also work on clusters of zkv 0.1
 
 redis_options has the warnings about those settings of a Celery application that only Redis uses.
 """

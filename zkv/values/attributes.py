@@ -1,6 +1,6 @@
 """Find and restore an object's *attributes*: what its `__dict__` and its slots hold besides its fields.
 
-A record keeps them in its map `*private`, whose unknown entries zkv 0.5 neither reads nor displays.
+A record keeps them in its map `*private`.
 """
 
 from __future__ import annotations

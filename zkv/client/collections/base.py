@@ -198,7 +198,7 @@ def unless_empty(undo: Undo) -> Undo:
 
 
 def total_of(counts: Sequence[int | None]) -> int | None:
-    """Return the sum of the results of an operation's calls, or None if a transaction or zkv 0.2 has given none."""
+    """Return the sum of the results of an operation's calls, or None if a transaction has given none."""
     return None if None in counts else sum(filter(None, counts))
 
 

@@ -1,6 +1,6 @@
 """How the client waits.
 
-interests     the one way to wait for items, changes and events, on any cluster
+interests     the one way to wait for items, changes and events
 tokens        the tokens of a watch
 joint_starts  one request for the tokens of the asyncio watches that start together
 polls         the polls that advance them; `zkv.client.watch` delivers the events

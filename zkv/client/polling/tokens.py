@@ -145,8 +145,8 @@ def current_tokens(
 ) -> Procedure[Tokens]:
     """Fetch the tokens at which watches of all shards start, and have the nodes pin those in `watches`.
 
-    A node returns no column if it runs zkv 0.4 or earlier, or does not serve the whole group. Each shard of that group
-    then gets an operation of its own.
+    A node returns no column if it does not serve the whole group. Each shard of that group then gets an operation of
+    its own.
     """
     groups = layout.groups
     call: Call = yield columns_plan(prefix, list(groups.values()), watches)

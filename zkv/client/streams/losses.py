@@ -23,8 +23,7 @@ class View(NamedTuple):
     """A stream as a follower has seen it at one moment."""
 
     page: StreamPage
-    lineage: Lineage | None
-    """None in a cluster without the feature `FOLLOWED_STREAMS`."""
+    lineage: Lineage
     version: int
     observed_s: float
     confirmed_s: float
@@ -43,7 +42,7 @@ class View(NamedTuple):
         if self.shards != before.shards:  # the stream was copied, and begins where it had been trimmed by then
             is_copy = ZERO_ID < self.page.origin <= max(before.page.last, self.page.trimmed)
             return before.has_begun and is_copy
-        if self.lineage and before.lineage and self.lineage.anchor != before.lineage.anchor:
+        if self.lineage.anchor != before.lineage.anchor:
             return False
         return self.has_begun and self.page.origin == before.page.origin
 
@@ -73,7 +72,7 @@ def loss_between(before: View, now: View, position: bytes, passed: bytes) -> str
         reason = loss_at_start(page, position)
         if reason:
             return reason
-    if before.lineage and now.lineage and before.lineage.since == now.lineage.since:
+    if before.lineage.since == now.lineage.since:
         return _loss_by_lineage(before, before.lineage, now.lineage, position)
     return _loss_by_ids(before, page, position)
 

@@ -139,7 +139,7 @@ class TransactionOperations(KeyOperations, TransactionView):
         written: list[Any] = [key for key in self._written if is_tuple(key) and low <= key < high]
         values = yield from self._read_values([interval.partition + key[len(partition) :] for key in written])
         own = {key: RangeRow(key, value, 0, "") for key, value in zip(written, values, strict=True)}
-        wanted = min(count + len(own), min(SHARE_KEYS, self._footprint.most_keys) + 1)
+        wanted = min(count + len(own), SHARE_KEYS + 1)
         rows, examined, requests = yield from read_range(interval, wanted, self._coordinator.left_s(), reverse=reverse)
         ascending = rows[::-1] if reverse else rows
         digest = range_digest([row.key for row in ascending], [row.version for row in ascending])

@@ -11,11 +11,11 @@ from typing import Final
 
 from zkv.client.transactions.footprint import Share, size_on_wire
 from zkv.core import operations
-from zkv.core.limits import KIB, OLD_TRANSACTION_BYTES, OLD_TRANSACTION_KEYS
+from zkv.core.limits import KIB, MIB
 from zkv.core.protocol.steps import Op
 
-WAVE_KEYS: Final = OLD_TRANSACTION_KEYS
-WAVE_BYTES: Final = OLD_TRANSACTION_BYTES
+WAVE_KEYS: Final = 4096
+WAVE_BYTES: Final = 4 * MIB
 """The reads and operations of a wave, and the size of its values. A single shard may exceed both."""
 CALL_KEYS: Final = 4
 """A call on a collection costs a node as much as this many other operations."""

@@ -21,6 +21,7 @@ from zkv.client.transactions.group_commit.pending_reads import NOT_PENDING
 from zkv.client.translate import call_error, is_increment, sum_too_large
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
+from zkv.core.limits import TRANSACTION_BYTES
 from zkv.core.protocol import ttls, wire
 from zkv.core.protocol.collections import READS, STREAM, VERBS
 from zkv.core.protocol.steps import INDEPENDENT, Op
@@ -115,14 +116,14 @@ class TransactionView:
         # The stored expiry is unknown here, so the operation is evaluated at the time 0: a new expiry is then a TTL.
         seen_version = _UNCOMMITTED_VERSION if version is None else version
         expires_ms = 0 if value is None else _KEPT_EXPIRY
-        arguments = operations.Arguments(plan.value, plan.operand or 0, plan.ttl_ms, self._footprint.most_bytes, 0)
+        arguments = operations.Arguments(plan.value, plan.operand or 0, plan.ttl_ms, TRANSACTION_BYTES, 0)
         outcome = operations.EVALUATIONS[op](seen_version, value, expires_ms, arguments)
         if outcome.status == wire.TOO_LARGE:
             if is_increment(op):
                 raise sum_too_large(user_key(key))
             raise TooLarge(
                 f"the value under {short(user_key(key))} would be too large: a transaction may write at most "
-                f"{exact_size(self._footprint.most_bytes)}"
+                f"{exact_size(TRANSACTION_BYTES)}"
             )
         source, shard_map = self._sources.get(stored, _NO_SOURCE)
         finished = plan.finish(OpResult(outcome.status, version or 0, outcome.result, source), shard_map)
@@ -138,11 +139,9 @@ class TransactionView:
         stored = op.key
         if stored in self._written:
             op = _combined(self._footprint.ops[self._written[stored]], op)
-        if op.op == operations.PUT_VALUE:  # prefer the equivalent operations that older nodes have
-            if stored in self._seen and self._seen[stored] is None:
-                op = op._replace(op=operations.PUT)
-            elif stored in self._footprint.reads and stored not in self._calls:
-                op = op._replace(op=operations.PUT_KEEPING_TTL, operand=self._footprint.reads[stored])
+        is_missing = stored in self._seen and self._seen[stored] is None
+        if op.op == operations.PUT_VALUE and is_missing:  # there is no expiry to keep
+            op = op._replace(op=operations.PUT)
         self._write(op)
 
     def _write(self, op: Op, calls: CollectionWrites | None = None) -> None:

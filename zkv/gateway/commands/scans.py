@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -19,7 +18,7 @@ from zkv.core.protocol.wire import SCAN_COUNT, SCAN_KEYS
 from zkv.errors import AccessDenied, Unavailable, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.commands.keys import TYPE_NAMES
-from zkv.gateway.execution.cursors import LAST_STORED_CURSOR, PageReader, Position, Rows, digest
+from zkv.gateway.execution.cursors import CURSORS, PageReader, Position, Rows, digest
 from zkv.gateway.execution.plans import Action, Plan, TransactionCommand, repeatable
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.formats.data import Name, bulk, integer, stored
@@ -35,8 +34,6 @@ _KEYS_AT_ONCE: Final = 8192
 _SAMPLED_KEYS: Final = 256
 """RANDOMKEY chooses among at least so many keys."""
 _SCORED_AT_ONCE: Final = 1000
-_STORED_CURSORS: Final = "zkv:gateway:cursors"
-"""The partition in which zkv 0.3 stores the element after which each cursor continues."""
 _CURSOR: Final = re.compile(rb"(?:[+-]?[0-9]{1,20})?")
 _PLAIN_PREFIX: Final = re.compile(rb"[^\0*]{0,32}")
 """A prefix that no cluster refuses as too long or as reserved, and that the client does not take for a pattern."""
@@ -123,13 +120,11 @@ async def _size(kv: AsyncClient) -> int:
 
 
 async def _count_binary_keys(kv: AsyncClient) -> int:
-    """Return the number of bytes keys that are not UTF-8. Nodes before zkv 0.5 do not report it, and must list them."""
+    """Return the number of bytes keys that are not UTF-8."""
     progress = Scan(SCAN_COUNT, b"")
     total = 0
     while not progress.done:
         for page in await for_gateway.next_pages(kv, progress):
-            if page.total and not page.values:
-                return sum([len(names) async for names in _all_pages(kv, b"")])
             total += sum(page.values)
     return total
 
@@ -268,35 +263,26 @@ async def _read_sorted_set(kv: _Source, key: Name, after: Any) -> tuple[Rows, bo
     return list(rows), len(rows) == _SCORED_AT_ONCE
 
 
-async def _read_rows(read: PageReader, after: Any, least_bytes: int) -> tuple[Rows, bool]:
-    """Read pages until the collection ends, or there are two rows and `least_bytes`."""
+async def _read_rows(read: PageReader, after: Any) -> tuple[Rows, bool]:
+    """Read pages until the collection ends, or there are two rows."""
     rows: Rows = []
-    size = 0
     has_more = True
-    while has_more and (len(rows) < 2 or size < least_bytes):
+    while has_more and len(rows) < 2:
         if rows:
             after = rows[-1][0]
         page, has_more = await read(after)
         rows += page
-        if least_bytes:
-            size += sum(len(bulk(part) or b"") + limits.ARGUMENT_OVERHEAD_BYTES for row in page for part in row)
     return rows, has_more
 
 
 def _scan_elements(session: Session, read: _Reader, key: Name, cursor: int, words: Sequence[bytes]) -> Plan:
     """Return the plan for one page. It stores nothing, so it does no harm if its transaction is run again."""
-    assert session.account is not None
-    home = session.account.database().client
     client = session.database.client
     cursors = session.host.cursors
     collection = digest(session.database_number, key)
-    is_stored = 0 < cursor <= LAST_STORED_CURSOR
 
     async def find() -> Position:
-        if is_stored:
-            with suppress(AccessDenied):
-                return Position(await home.get((_STORED_CURSORS, collection, cursor)))
-        elif 0 < cursor < 2 * LAST_STORED_CURSOR:
+        if cursor in CURSORS:
             return await cursors.find(collection, cursor, partial(read, client, key))
         return Position(None)
 
@@ -304,9 +290,7 @@ def _scan_elements(session: Session, read: _Reader, key: Name, cursor: int, word
         after, is_found = await find()
         if not is_found:
             return [b"%d" % cursor, []]
-        # A gateway of zkv 0.3 starts again when it gets a newer cursor, so a scan that it has begun is finished here.
-        least_bytes = limits.LISTED_BYTES if is_stored and after is not None else 0
-        rows, has_more = await _read_rows(partial(read, kv, key), after, least_bytes)
+        rows, has_more = await _read_rows(partial(read, kv, key), after)
         if not rows:
             return [b"0", []]
         pattern = _options(words, has_type=False).pattern

@@ -20,19 +20,20 @@ Rows = list[tuple[Any, ...]]
 PageReader = Callable[[Any], Awaitable[tuple[Rows, bool]]]
 """Returns the rows after an element, or after None the first ones, and whether more may follow."""
 
-LAST_STORED_CURSOR: Final = 2**52
-"""The cursors up to this one are those of zkv 0.3, which stored them in database 0."""
+CURSORS: Final = range(2**52 + 1, 2**53)
+"""The cursors that gateways issue, which are exact in JavaScript. With any other, a scan starts again."""
 _OVERHEAD_BYTES: Final = 512
 _NEARBY_PAGES: Final = 8
 
 
 def digest(*parts: object) -> int:
-    """Return a number from 1 to 2**52. zkv 0.3 has stored keys that contain it."""
+    """Return a number from 1 to 2**52."""
     return 1 + int.from_bytes(blake2b(repr(parts).encode(), digest_size=8).digest()) % 2**52
 
 
 def _cursor_of(element: Any) -> int:
-    return LAST_STORED_CURSOR + max(1, digest(element) - 1)  # below 2**53, so that it is exact in JavaScript
+    """Return the cursor of the page that begins with an element. All gateways of a cluster must compute the same."""
+    return CURSORS.start + max(0, digest(element) - 2)
 
 
 class Position(NamedTuple):

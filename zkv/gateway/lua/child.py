@@ -23,11 +23,7 @@ _SOCKET: Final = 0
 
 
 def _source_of(name: str) -> bytes:
-    source = os.environb.get(f"SOURCE_{name}".encode())
-    if source:  # a gateway of 0.5 passes none
-        return source
-    with open(os.path.join(os.path.dirname(__file__), f"{name}.lua"), "rb") as file:
-        return file.read()
+    return os.environb[f"SOURCE_{name}".encode()]
 
 
 def _refuse_attribute(*access: object) -> NoReturn:

@@ -86,7 +86,7 @@ support.binary = binary
 local cmsgpack, encode, decode = load_library("cmsgpack")
 local ignoring_lines_of = load_library("bytecode")
 
--- Only a quick run changes the form of a message, because a gateway of 0.5 runs this file after `pip install`.
+-- Encodes a message together with the calls that a quick run has not sent yet.
 local function encode_with_unsent(message)
   if #unsent > 0 then message = {"after", unsent, message} end
   unsent, unsent_bytes = {}, 0

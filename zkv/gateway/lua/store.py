@@ -6,8 +6,8 @@ removed through another gateway. It never runs the wrong one, because the hash d
 Each user has a cache of its own, so it knows only the scripts that it has sent or that the nodes let it read. A script
 that its user may not store, or for which the cluster has no room, is known only to that user on this gateway.
 
-A counter beside the stored scripts keeps their total size below that at which a node would evict them. It does not
-count those that zkv 0.3 has stored.
+A counter beside the stored scripts keeps their total size below that at which a node would evict them. Scripts that
+were stored without updating the counter are not included in it.
 """
 
 from __future__ import annotations

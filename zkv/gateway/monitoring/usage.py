@@ -16,7 +16,7 @@ from zkv import AsyncClient
 from zkv.client.for_gateway import read_rooms, read_usage, run_procedure
 from zkv.core.protocol.usage import Keyspace, NodeTotals, NodeUsage, Room
 from zkv.core.shardmap import ShardMap
-from zkv.errors import AccessDenied, Unsupported, ZkvError
+from zkv.errors import AccessDenied, ZkvError
 from zkv.gateway import limits
 from zkv.runtime.clock import now_s
 
@@ -156,7 +156,7 @@ class UsageReader:
     async def _ask_about(self, client: AsyncClient, number: int) -> None:
         try:
             self._rooms[number] = await run_procedure(client, read_rooms(client, self._namespaces[number]))
-        except (Unsupported, AccessDenied):
+        except AccessDenied:
             self._rooms.pop(number, None)
 
 

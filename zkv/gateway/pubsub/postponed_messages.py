@@ -1,7 +1,7 @@
 """Publish the messages of an EXEC or script after its commit, if they do not fit into its transaction.
 
-This happens only outside database 0. There, zkv 0.3 and 0.4 sent all messages after the commit, so programs can rely on
-messages not counting against the limits of a transaction.
+This happens only outside database 0. There, programs can rely on messages not counting against the limits of a
+transaction.
 """
 
 from __future__ import annotations

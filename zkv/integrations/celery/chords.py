@@ -35,7 +35,7 @@ class Chord:
         self._state = kv.hash(f"{key}.state")
 
     def set_structure(self, structure: str | bytes | None) -> None:
-        """Record the structure of a nested header, or None for a flat one. Raise Unsupported on a cluster of 0.1."""
+        """Record the structure of a nested header, or None for a flat one."""
         if structure is None:
             self._state.delete(STRUCTURE)
         else:

@@ -10,7 +10,7 @@ from kombu.utils import json
 from zkv.runtime.system import wall_us
 
 PUBLISHED: Final = "published_at"
-"""The field with the publisher's Unix time. The messages of zkv 0.1 lack it, and do not expire."""
+"""The field with the publisher's Unix time. A message without it does not expire."""
 
 RawMessage = dict[str, Any]
 

@@ -23,7 +23,7 @@ from zkv.integrations.starlette.handlers import handle, handlers_of
 
 FORTNIGHT_S: Final = 14 * 86400
 BOUND_ID_PREFIX: Final = "s."
-"""The prefix of session ids that are bound to their cookie's path and domain. The ids of zkv 0.1 contain no dot."""
+"""The prefix of session ids that are bound to their cookie's path and domain. Other ids contain no dot."""
 OUTAGE_READ_S: Final = 0.25
 """How long a request waits for its session after a failed read.
 
@@ -189,7 +189,7 @@ class SessionMiddleware:
 
     def _key(self, token: str) -> str:
         """Return the session's key. The id is hashed, so that a list of keys does not reveal valid cookies."""
-        # An id from zkv 0.1 does not record its path and domain. It stays valid until its session ends.
+        # An id without the prefix does not record its path and domain. It stays valid until its session ends.
         is_bound = token.startswith(BOUND_ID_PREFIX) and (self.path, self.domain) != ("/", None)
         if is_bound or self.secret_key is not None:
             site = json.dumps([self.path, self.domain, str(self.secret_key), token])

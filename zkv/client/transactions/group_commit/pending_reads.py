@@ -25,7 +25,7 @@ from zkv.core.protocol.steps import Op
 
 NOT_PENDING: Final = object()
 """The result of a read that the caller must send to the primary as usual."""
-_WHOLE_VALUES: Final = (operations.PUT, operations.PUT_VALUE, operations.PUT_KEEPING_TTL, operations.DELETE)
+_WHOLE_VALUES: Final = (operations.PUT, operations.PUT_VALUE, operations.DELETE)
 
 
 class PendingReads:
@@ -149,6 +149,5 @@ def _take_draft(writes: PendingWrites, rows: list[Any]) -> tuple[bytes, int] | N
 
 
 def _row(op: Op) -> tuple[int, Any, int]:
-    """Return an operation as it is evaluated. The condition of PUT_KEEPING_TTL is left to the commit."""
-    code = operations.PUT_VALUE if op.op == operations.PUT_KEEPING_TTL else op.op
-    return code, op.value, op.ttl_ms
+    """Return an operation as it is evaluated."""
+    return op.op, op.value, op.ttl_ms
