@@ -33,7 +33,6 @@ from zkv.values.codes import short
 from zkv.values.whole import ENCODED
 
 T = TypeVar("T")
-_KEEP_TTL: Final = (operations.PUT_VALUE, operations.PUT_KEEPING_TTL)
 _NO_MAP: Final = ShardMap.empty()
 _NO_SOURCE: Final = 0, _NO_MAP
 
@@ -512,7 +511,7 @@ def _combined(earlier: Op, later: Op) -> Op:
     was_created_again = earlier.op == operations.PUT and earlier.operand == INDEPENDENT
     is_new = earlier.op == operations.DELETE or was_created_again
     operand = INDEPENDENT if is_new else 0
-    if later.op == operations.TOUCH and earlier.op in (operations.PUT, *_KEEP_TTL):
+    if later.op == operations.TOUCH and earlier.op in (operations.PUT, operations.PUT_VALUE):
         return Op(operations.PUT, later.key, earlier.value, operand, later.ttl_ms)
     if later.op == operations.PUT_VALUE and earlier.op in (operations.PUT, operations.TOUCH, operations.DELETE):
         return Op(operations.PUT, later.key, later.value, operand, earlier.ttl_ms)
