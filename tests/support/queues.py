@@ -1,7 +1,5 @@
 """Fills work queues for the tests of the commands and the web page."""
 
-from zkv.client.recipes.queues.layout import new_rows
-
 
 def jobs_in_each_state(kv, name, prefix=""):
     """Give a queue one job in each state, whose value is the prefix and the state. Return the id for each state."""
@@ -9,8 +7,3 @@ def jobs_in_each_state(kv, name, prefix=""):
     ids = {state: jobs.put(prefix + state) for state in ("dead", "taken", "ready")}
     jobs.release(jobs.take_many(2, 0)[0])
     return ids | {"delayed": jobs.put(prefix + "delayed", delay_s=3600)}
-
-
-def put_old_jobs(kv, name, values):
-    """Put jobs in the format of zkv 0.1, and return their ids."""
-    return kv._run(kv.queue(name)._legacy.put(new_rows(kv._codec, values, 0, 0)))

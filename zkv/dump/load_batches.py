@@ -13,13 +13,13 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from msgpack import ExtType
 
-from zkv.client.recipes.queues.layout import collection_of_old_key
 from zkv.core.keys import any_special
 from zkv.core.namespaces import Key, split
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import STREAM, Header, header_of, is_header
 from zkv.dump.format import ByteSource, End, Entries, Foot, Head, Members, Reader, has_headers
 from zkv.dump.selection import EVERYTHING, NO_NAMESPACE, Selection, is_coordination_entry
+from zkv.migrations.old_job_format import owners_of
 
 BATCH_KEYS: Final = 4096
 BATCH_BYTES: Final = 4 * 2**20
@@ -44,7 +44,7 @@ class DumpSummary(NamedTuple):
     namespaces: dict[str, int]
     """The number of keys in each namespace that has any, sorted by name."""
     ephemeral: frozenset[Key]
-    """The keys that are marked as ephemeral. Earlier releases mark none."""
+    """The keys that are marked as ephemeral."""
     epochs: list[int]
     """For each shard, the epoch of its last write."""
     data_bytes: int
@@ -156,7 +156,7 @@ def missing_keys(source: ByteSource, contents: DumpSummary, selection: Selection
     for _, block in Reader(source):
         if isinstance(block, Entries) and contents.attempts.get(block.shard) == block.attempt:
             found = [split(key)[1] for key in block.keys if target_of(key) is not None]
-            missing.difference_update(found, map(collection_of_old_key, found))
+            missing.difference_update(found, *map(owners_of, found))
     return missing
 
 

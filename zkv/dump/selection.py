@@ -14,9 +14,9 @@ from zkv.client.namespaces import stored_key
 from zkv.client.recipes import caching
 from zkv.client.recipes.lock_record import LOCK_PREFIX
 from zkv.client.recipes.lock_stamp import STAMP_PREFIX
-from zkv.client.recipes.queues.layout import collection_of_old_key
 from zkv.core.keys import is_tuple, partitions_starting_with
 from zkv.core.namespaces import MARKER, Key, split
+from zkv.migrations.old_job_format import owners_of
 
 NO_NAMESPACE: Final = ""
 """Stands for the keys outside namespaces where a namespace is expected."""
@@ -67,7 +67,7 @@ class Selection(NamedTuple):
     keys: frozenset[Key] = frozenset()
     """If there are any, only these keys of `namespace`, or else outside namespaces, are selected. Tuples are packed.
 
-    The key of a work queue also selects the jobs that zkv 0.1 has stored for that queue, each under a key of its own.
+    If a dump has the jobs of a work queue as separate keys, the key of the queue also selects those.
     """
 
     @property
@@ -84,17 +84,20 @@ class Selection(NamedTuple):
         encoded = prefix.encode() if isinstance(prefix, str) else prefix
         starts = (encoded,) if is_tuple(prefix) else (encoded, *map(partitions_starting_with, (prefix, encoded)))
 
+        def is_selected(rest: Key) -> bool:
+            if keys and rest not in keys:
+                return False
+            if not prefix:
+                return True
+            if isinstance(rest, bytes):
+                return rest.startswith(starts)
+            return isinstance(prefix, str) and rest.startswith(prefix)
+
         def target_of(key: Key) -> Key | None:
             name, rest = (None, key) if namespace is None else split(key)
             if (name or NO_NAMESPACE) != (namespace or NO_NAMESPACE):
                 return None
-            if keys and rest not in keys and collection_of_old_key(rest) not in keys:
-                return None
-            if isinstance(rest, bytes):
-                has_prefix = rest.startswith(starts)
-            else:
-                has_prefix = isinstance(prefix, str) and rest.startswith(prefix)
-            if prefix and not has_prefix:
+            if not is_selected(rest) and not any(map(is_selected, owners_of(rest))):
                 return None
             return key if into is None else stored_key(into or None, rest)
 

@@ -7,8 +7,8 @@ from contextlib import suppress
 from typing import Any, Final
 
 from zkv.client.recipes.queues.inspection import JobInfo
+from zkv.client.recipes.queues.layout import MISSING_VALUE
 from zkv.client.recipes.queues.listing import QueueSummary
-from zkv.client.recipes.queues.migration import MISSING_VALUE
 from zkv.client.results import Key
 from zkv.core.protocol import wire
 from zkv.errors import ZkvError

@@ -181,6 +181,7 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
     from zkv.dump.scratch import temporary_database
     from zkv.dump.selection import is_coordination_entry
     from zkv.dump.tally import WriteTally
+    from zkv.migrations.loaded_jobs import LoadedJobs
     from zkv.transfer.records import ReadOptions
     from zkv.transfer.staging import ImportStaging
 
@@ -257,6 +258,7 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
                     tally=tally,
                     collections=staging.collections(),
                     in_place=InPlace(room, warn_in_place),
+                    jobs=LoadedJobs(database, now_ms),
                 )
                 evictions = room.evictions()
             fields |= evictions._asdict()
