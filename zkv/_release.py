@@ -1,33 +1,71 @@
 """Keeps a process on the release that it has started with, even if `pip install` replaces the files.
 
-A process that may run for long keeps the source of the modules that it may still import. Once the files have been
-replaced, it imports those modules from memory, and refuses any other module of another release.
+Many functions import modules when they are called, so that short commands start quickly. A process that may run for
+long calls `import_now` at its start with one of the lists below, and needs no file of zkv afterwards.
+`tests/project/test_imports.py` checks that the lists are complete.
 """
 
 from __future__ import annotations
 
+import importlib
 import os
 import sys
-from contextlib import suppress
-from importlib.machinery import ModuleSpec
-from types import ModuleType
+from collections.abc import Sequence
 from typing import Final
 
-FOR_MEMBERS: Final = ("runtime",)
-"""The parts from which a running node or manager may import."""
-FOR_LAUNCHERS: Final = (*FOR_MEMBERS, "core", "launcher", "text")
-FOR_CLIENTS: Final = (*FOR_MEMBERS, "client", "codecs", "core", "integrations", "text", "values")
-FOR_TOOLS: Final = (*FOR_CLIENTS, "cli", "dump", "launcher", "monitor", "transfer")
-"""The parts for the other servers, and for commands that may run for long."""
 
-_ROOT: Final = os.path.dirname(__file__)
-_MARKER: Final = os.path.join(_ROOT, "__init__.py")
+def _modules(package: str, names: str) -> tuple[str, ...]:
+    return tuple(f"zkv.{package}.{name}" for name in names.split())
+
+
+FOR_MANAGERS: Final = _modules("runtime", "client.discovery transport.tls")
+FOR_NODES: Final = (*FOR_MANAGERS, "zkv.runtime.client.admin_link")
+FOR_AGENTS: Final = ("zkv.runtime.transport.secret",)
+FOR_LAUNCHERS: Final = (
+    *_modules("core.manager", "event_log membership.disk_reports"),
+    *_modules("runtime", "client.admin_link transport.secret transport.tls"),
+    "zkv.launcher.resize",
+)
+FOR_CLIENTS: Final = (
+    *_modules("client", "sync_client async_client transactions.async_calls streams.stream"),
+    *_modules("client.collections", "deques hashes queued sets sorted_sets"),
+    *_modules("client.recipes", "caching ephemeral mapping mirrors queues queues.transactional"),
+    *_modules("runtime", "client.admin_link transport.tls"),
+    "zkv.codecs",
+    "zkv.text.notebook",
+)
+"""Both clients, with everything that their methods return."""
+FOR_STATUS: Final = (
+    *_modules("core.manager", "admin.full_nodes membership.disk_reports shards.lost_shards state.diverged_nodes"),
+    "zkv.text.cluster",
+)
+"""What a process needs to describe a cluster's status."""
+FOR_LOCAL_CLUSTERS: Final = (
+    *FOR_CLIENTS,
+    *FOR_STATUS,
+    *_modules("runtime.client", "admin_namespaces admin_users admin_waits"),
+)
+FOR_TOOLS: Final = (
+    *FOR_CLIENTS,
+    *_modules("cli.common", "partial_work signals"),
+    "zkv.client.collections.previews",
+    "zkv.dump.tally",
+    "zkv.runtime.signals",
+    "zkv.text.opaque_values",
+)
+"""For the gateway, the web page, workers, backups, and the commands that scan, watch or hold a lock."""
+FOR_TRANSFERS: Final = (
+    *FOR_TOOLS,
+    *FOR_STATUS,
+    *_modules("cli.common", "change_events dump_context load_text"),
+    *_modules("dump", "atomic_file dumping fencing loading preview room saving scratch selection"),
+    *_modules("dump.resharding", "dumping loading"),
+    *_modules("transfer", "csv_rows exporting jsonl redis_source staging text_input"),
+)
+"""For the commands that write or read files of keys."""
+
+_MARKER: Final = os.path.join(os.path.dirname(__file__), "__init__.py")
 """The file with the version. An installer removes it before it writes any new file."""
-_NODE: Final = "zkv.core.node"
-"""The folders of this package are not kept. They are large, and are imported only at a start."""
-
-_sources: dict[str, tuple[str, bytes]] = {}
-"""Module name -> its path and its source."""
 
 
 def installation() -> tuple[int, int, int] | None:
@@ -42,69 +80,29 @@ def installation() -> tuple[int, int, int] | None:
 _INSTALLATION: Final = installation()
 
 
-def _read(path: str) -> bytes:
-    with open(path, "rb", buffering=0) as file:
-        return file.read()
-
-
 def is_same_release() -> bool:
     """Return whether the installed files are still those of this process's release."""
     if installation() == _INSTALLATION:
         return True
     try:
-        return f'__version__ = "{sys.modules["zkv"].__version__}"'.encode() in _read(_MARKER)
+        with open(_MARKER, "rb") as file:
+            return f'__version__ = "{sys.modules["zkv"].__version__}"'.encode() in file.read()
     except OSError:
         return False
 
 
-def keep_sources(parts: tuple[str, ...]) -> None:
-    """Read the modules of these parts of zkv that are not imported yet. This is much quicker than importing them."""
-    found = {}
-    folders = [("zkv", _ROOT)]
-    while folders:
-        package, folder = folders.pop()
-        with suppress(OSError):  # an application that is packed into one file has no folders
-            for entry in os.listdir(folder):
-                stem, _, suffix = entry.partition(".")
-                is_other_part = package == "zkv" and stem not in parts
-                if stem == "__pycache__" or is_other_part:
-                    continue
-                name = f"{package}.{stem}".removesuffix(".__init__")
-                path = f"{folder}/{entry}"
-                if not suffix and package != _NODE:
-                    folders.append((name, path))
-                elif suffix == "py" and name not in sys.modules and name not in _sources:
-                    found[name] = path, _read(path)
-    if is_same_release():
-        _sources.update(found)
-
-
-class SameRelease:
-    """An import hook that does nothing until the files of zkv have been replaced."""
-
-    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if not name.startswith("zkv.") or installation() == _INSTALLATION:
-            return None
-        if name in _sources:
-            origin = _sources[name][0]
-            spec = ModuleSpec(name, self, origin=origin)  # type: ignore[arg-type]  # importlib.abc is slow to import
-            spec.has_location = True
-            if origin.endswith("__init__.py"):
-                spec.submodule_search_locations = [os.path.dirname(origin)]
-            return spec
-        if is_same_release():
-            return None
+def require_same_release(module: str) -> None:
+    """Raise ImportError if importing `module` now would mix two releases."""
+    if not is_same_release():
         problem = "zkv was upgraded or removed while this process was running"
-        raise ImportError(f"cannot import {name}, because {problem}: restart the process", name=name)
-
-    def create_module(self, spec: ModuleSpec) -> None:
-        return None
-
-    def exec_module(self, module: ModuleType) -> None:
-        path, source = _sources[module.__name__]
-        exec(compile(source, path, "exec", dont_inherit=True), vars(module))
+        raise ImportError(f"cannot import {module}, because {problem}: restart the process", name=module)
 
 
-def install() -> None:
-    """Add the hook before the standard finders."""
-    sys.meta_path.insert(0, SameRelease())
+def import_now(modules: Sequence[str]) -> None:
+    """Import those of the modules that are not imported yet. Raises ImportError if they belong to another release."""
+    missing = [module for module in modules if module not in sys.modules]
+    if missing:
+        require_same_release(missing[0])
+        for module in missing:
+            importlib.import_module(module)
+        require_same_release(missing[-1])  # the installation may have begun during the imports

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from zkv import __version__
-from zkv._release import FOR_TOOLS, keep_sources
+from zkv._release import FOR_TOOLS, import_now
 from zkv.cli.common.listener import listen
 from zkv.cli.common.options import CONTEXT, MANAGER_HELP, UserPath, resolve_location
 from zkv.cli.common.output import echo
@@ -139,7 +139,7 @@ def main(
     from zkv.gateway.server import Gateway
     from zkv.runtime.descriptors import raise_limit
 
-    keep_sources(FOR_TOOLS)
+    import_now(FOR_TOOLS)
     raise_limit()
     tls = None if tls_cert is None else Certificate(tls_cert, tls_key)
     checked_gateway_namespace(namespace)

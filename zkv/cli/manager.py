@@ -9,12 +9,13 @@ import click
 from click.core import ParameterSource
 
 from zkv import __version__
-from zkv._release import FOR_MEMBERS, keep_sources
+from zkv._release import FOR_MANAGERS, import_now
 from zkv._startup import quick_imports
 from zkv.cli.common.options import CONTEXT, select_settings, setting_options, was_given
 from zkv.cli.common.server_command import ServerCommand
 from zkv.cli.common.unused_settings import log_unused_settings
 from zkv.core.settings import ClusterSettings, ManagerConfig
+from zkv.migrations.launchers import current_manager_arguments
 
 BRIEF = """\
 Run the manager, which assigns shards to nodes. To start a complete cluster
@@ -57,7 +58,12 @@ state directory, or the cluster is run by managers with another NAME in the same
 """
 
 
-@click.command(cls=ServerCommand, brief=BRIEF, epilog=EPILOG, context_settings=CONTEXT)
+class _ManagerCommand(ServerCommand):
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        return super().parse_args(ctx, current_manager_arguments(args))
+
+
+@click.command(cls=_ManagerCommand, brief=BRIEF, epilog=EPILOG, context_settings=CONTEXT)
 @setting_options(ManagerConfig)
 @setting_options(ClusterSettings)
 @click.version_option(__version__, prog_name="zkv-manager")
@@ -78,7 +84,8 @@ def main(**options: Any) -> None:
     with quick_imports():
         from zkv.runtime.manager.server import run  # imported late: --help and usage errors need not load ZeroMQ
 
-    keep_sources(FOR_MEMBERS)
+        import_now(FOR_MANAGERS)
+
     log_unused_settings(others_level=logging.INFO)
     run(config)
 

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from zkv import __version__
-from zkv._release import FOR_MEMBERS, keep_sources
+from zkv._release import FOR_NODES, import_now
 from zkv._startup import quick_imports
 from zkv.cli.common.options import (
     CONTEXT,
@@ -64,12 +64,9 @@ refuses the node, for example because its name is in use; 77 if the secret is mi
 @click.command(cls=ServerCommand, brief=BRIEF, epilog=EPILOG, context_settings=CONTEXT)
 @setting_options(NodeConfig, skip=("manager",))
 @click.option("--manager", metavar="ENDPOINT", envvar="ZKV_MANAGER", show_envvar=True, help=MANAGER_HELP)
-@click.option("--boot-id", metavar="HEX", hidden=True)
 @click.version_option(__version__, prog_name="zkv-node")
 def main(**options: Any) -> None:
     """Run one storage node."""
-    if options["boot_id"] is not None:  # accepted for old scripts; a reused boot id would break SAFETY 2
-        echo("Warning: --boot-id is ignored, because each start of a node needs a new id: remove it", err=True)
     location = resolve_location(options["manager"])
     if location.timeout_s is not None:
         echo("Warning: timeout_s in the manager's URL is ignored, because a node waits for its manager", err=True)
@@ -81,7 +78,8 @@ def main(**options: Any) -> None:
     with quick_imports():
         from zkv.runtime.node.server import run  # imported late: --help and usage errors need not load ZeroMQ
 
-    keep_sources(FOR_MEMBERS)
+        import_now(FOR_NODES)
+
     log_unused_settings(others_level=logging.INFO)
     run(config)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 
 from zkv import __version__
-from zkv._release import FOR_TOOLS, keep_sources
+from zkv._release import FOR_STATUS, FOR_TOOLS, import_now
 from zkv.cli.common.listener import listen
 from zkv.cli.common.options import CONTEXT, MANAGER_HELP, SECRET_OPTION, resolve_location
 from zkv.cli.common.output import echo
@@ -113,7 +113,7 @@ def main(
     from zkv.web.keys import without_decoding
     from zkv.web.server import serve
 
-    keep_sources(FOR_TOOLS)
+    import_now([*FOR_TOOLS, *FOR_STATUS])
     observer = Observer(AdminLink(manager, secret=secret))
     with (
         Client(manager, timeout_s, secret=secret) as kv,

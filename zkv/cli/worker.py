@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zkv._release import FOR_TOOLS, keep_sources
+from zkv._release import FOR_TOOLS, import_now
 from zkv.cli.common.client_context import ClientContext, common_options, decode_argument
 from zkv.cli.common.options import CONTEXT, named_secret
 from zkv.cli.common.server_command import ServerCommand, option_values
@@ -155,7 +155,7 @@ def main(ctx: click.Context, /, queues: tuple[str, ...], stream: str | None, gro
     from zkv.worker.options import WorkerOptions
     from zkv.worker.supervisor import Supervisor
 
-    keep_sources(FOR_TOOLS)
+    import_now(FOR_TOOLS)
     connection = {name: options.pop(name) for name in ("manager", "namespace", "timeout")}
     locate = partial(_cluster_url, ClientContext(ctx, connection | {"json_": False}))
     sources = [JobSource(name) for name in dict.fromkeys(queues)]

@@ -14,7 +14,6 @@ from functools import cached_property
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Self, TypeVar, TypeVarTuple, overload
 
-from zkv._release import FOR_CLIENTS, keep_sources
 from zkv.client.arguments import checked_prefix
 from zkv.client.cached_reads import bind_cached_reads
 from zkv.client.collections.factories import AwaitingCollections
@@ -642,4 +641,3 @@ class AsyncClient(
 bind_cached_reads(AsyncClient)
 bind_operations(AsyncClient, AsyncClient._run)
 __all__ = ["AsyncClient"]
-keep_sources(FOR_CLIENTS)

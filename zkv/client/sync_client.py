@@ -18,9 +18,7 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, Self, TypeVar, TypeVarTuple, overload
 
-from zkv._release import FOR_CLIENTS, keep_sources
 from zkv._signals import is_signal
-from zkv._startup import is_short_command
 from zkv.client.arguments import checked_prefix
 from zkv.client.cached_reads import bind_cached_reads
 from zkv.client.collections.factories import BlockingCollections
@@ -641,6 +639,4 @@ class Client(
 
 bind_cached_reads(Client)
 bind_operations(Client, Client._run)
-if not is_short_command():
-    keep_sources(FOR_CLIENTS)
 __all__: list[Literal["Client"]] = ["Client"]

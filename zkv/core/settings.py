@@ -69,6 +69,8 @@ DEFAULT_DRIFT_MARGIN: Final = 0.1
 BOOT_ID_LOW: Final = 2**32
 BOOT_ID_HIGH: Final = 2**63 - 1
 
+_FINGERPRINT_SUFFIX: Final = "0.2"
+"""Nodes and managers compare their `live_fingerprint`, so this word is a part of the protocol."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
@@ -305,14 +307,6 @@ class ClusterSettings:
         high=2**40,
         flag="--watch-history",
     )
-    oldest_client: str = setting(
-        (
-            "Oldest release of the clients that scan or watch the keys of collections. With 0.1, all clients before "
-            "0.3 see a collection as the tuple (kind, length); see docs/reference/upgrade-notes.md."
-        ),
-        "0.2",
-        choices=("0.1", "0.2"),
-    )
 
     def __post_init__(self) -> None:
         self.check()
@@ -345,7 +339,8 @@ class ClusterSettings:
     @property
     def live_fingerprint(self) -> int:
         """A checksum of the `LIVE` settings, by which a node shows the manager that it has applied them."""
-        return zlib.crc32(" ".join(str(getattr(self, name)) for name in LIVE).encode())
+        words = [str(getattr(self, name)) for name in LIVE]
+        return zlib.crc32(" ".join([*words, _FINGERPRINT_SUFFIX]).encode())
 
     def to_wire(self) -> dict[str, int | float | str]:
         """Return the settings as a plain dict, for MessagePack, JSON and the manager's state store."""
@@ -355,20 +350,21 @@ class ClusterSettings:
     def from_wire(cls, wire: Mapping[str, Any]) -> ClusterSettings:
         """Build settings from the result of `to_wire`.
 
-        Unknown names are ignored, because a newer manager may have more settings. Missing ones take their defaults.
+        Unknown names are ignored, because a peer or a stored file may have other settings. Missing ones take their
+        defaults.
         """
         if not isinstance(wire, Mapping):
             raise SettingError(f"settings must be a map, not {type(wire).__name__}")
         return cls(**{entry.name: wire[entry.name] for entry in settings_of(cls) if entry.name in wire})
 
 
-LIVE: Final = ("memory_limit_bytes", "eviction", "oldest_client")
+LIVE: Final = ("memory_limit_bytes", "eviction")
 """Settings that `zkv admin set` changes while the cluster runs."""
 RESET_WARNING: Final = (
     "--on-loss reset is kept from an earlier start: if all nodes of a shard fail for longer than --loss-grace, the "
     "shard is emptied although their disks have its data. Start with --on-loss keep unless this cluster is a cache"
 )
-"""The warning for a cluster that inherits this setting, which did nothing in 0.2 if the nodes had a WAL."""
+"""The warning for a cluster that inherits this setting, which can delete data that is still on disk."""
 TIMERS: Final = Timers._fields
 """Settings that change only with the shard map; see `zkv.core.timers`."""
 CHANGEABLE: Final = frozenset((*LIVE, *TIMERS, "replicas", "on_loss", "loss_grace_s", "overflow", "fill_bytes_per_s"))

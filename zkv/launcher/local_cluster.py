@@ -18,7 +18,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, overload
 
-from zkv._release import FOR_TOOLS, keep_sources
+from zkv._release import FOR_LOCAL_CLUSTERS, import_now, is_same_release
 from zkv.core.durations import Duration, parse_duration, seconds
 from zkv.core.units import as_bytes
 from zkv.errors import LaunchError, SettingError, TimedOut, UsageError, ZkvError
@@ -140,6 +140,8 @@ class LocalCluster:
 
         Raises SettingError for invalid or conflicting settings, and LaunchError if the cluster cannot be started.
         """
+        if not is_same_release():
+            raise LaunchError("zkv was upgraded or removed while this process was running: restart the process")
         start_timeout_s = seconds(start_timeout_s)
         for name, setting in settings.items():
             if name.endswith("_s") and not name.endswith("_per_s") and not isinstance(setting, str):
@@ -581,4 +583,4 @@ def _describe_unsaved(outcome: dict[str, Any], data_dir: str) -> Iterator[str]:
             yield f"{file} could not be written ({why}): the next start may lack recent changes"
 
 
-keep_sources(FOR_TOOLS)
+import_now(FOR_LOCAL_CLUSTERS)

@@ -23,6 +23,7 @@ from signal import SIGTERM
 from typing import Any
 
 from zkv.launcher.loop import Loop
+from zkv.migrations.launchers import FORMER_AGENT
 from zkv.runtime import system
 from zkv.runtime.interpreter import python_command, with_search_path
 from zkv.runtime.parent_process import LOG_FILE_ENV, PARENT_PID_ENV
@@ -30,7 +31,7 @@ from zkv.runtime.system import die_with, start_time_of
 
 __all__ = ["Child", "Process", "child_environment", "python_command", "works_in"]
 
-_SERVERS = frozenset({"zkv.cli.node", "zkv.cli.manager", "zkv.remote.keeper"})
+_SERVERS = frozenset({"zkv.cli.node", "zkv.cli.manager", "zkv.launcher.remote.agent", FORMER_AGENT})
 _ENDPOINT_LIMIT_BYTES = 4096
 # A killed process exits immediately, unless it is blocked on a device in the kernel.
 _DEATH_TIMEOUT_S = 5.0

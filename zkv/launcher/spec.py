@@ -22,6 +22,7 @@ from zkv.core.placement.layout import LayoutError, parse
 from zkv.core.settings import CHANGEABLE, LIVE, ClusterSettings, NodeConfig, is_loopback, join_endpoint, settings_of
 from zkv.errors import SettingError
 from zkv.launcher.fixed_ports import OF_MANAGERS, FixedPorts, check_ports, port_flags
+from zkv.migrations.launchers import current_settings
 from zkv.runtime.logs.options import DEFAULT_LOGS, LogOptions
 from zkv.runtime.manager.placement_file import read_layout
 
@@ -203,6 +204,8 @@ class ClusterSpec:
     """The number of replicas that the user gave, or else the default, if `replicas` is lower for lack of nodes."""
 
     def __post_init__(self) -> None:
+        given = {name: value for name, value in self.settings.items() if name in self.given_settings}
+        object.__setattr__(self, "settings", current_settings(self.settings) | given)  # the others come from a plan
         if self.web is not None:
             check_web_installed()
         if not 0 <= self.port <= 65535:
@@ -328,11 +331,11 @@ class ClusterSpec:
         body = json.loads(line)
         if body["autoscale"] is not None:
             body["autoscale"] = Autoscale(**body["autoscale"])
-        if body.get("backup"):
+        if body["backup"]:
             body["backup"] = BackupSchedule(**body["backup"])
         if body["remote"]:
             body["remote"] = Remote(*body["remote"])
-        body["private_nodes"] = {name: NodeTraits(*row) for name, row in body.get("private_nodes", {}).items()}
+        body["private_nodes"] = {name: NodeTraits(*row) for name, row in body["private_nodes"].items()}
         return cls(**body | {name: tuple(body[name]) for name in ("given_settings", "zones", "weights")})
 
 

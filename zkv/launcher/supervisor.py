@@ -28,7 +28,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final, Literal
 
-from zkv._release import FOR_LAUNCHERS, keep_sources
+from zkv._release import FOR_LAUNCHERS, import_now
 from zkv.core.backups import LAUNCHER
 from zkv.core.disk_room import REWRITING
 from zkv.errors import LaunchError, SettingError
@@ -214,7 +214,7 @@ class Supervisor(ABC):
             self._files.write_changes()
             manager_link = ManagerRequests(secret=self.spec.secret_file, post=self._loop.post, on_error=logger.warning)
             self.manager_link = manager_link
-            keep_sources(FOR_LAUNCHERS)
+            import_now(FOR_LAUNCHERS)
             self._start_watch.poll_readiness()
             self._repair(control)
             self._start_watch.wait = self._new_wait()

@@ -19,6 +19,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from zkv._release import FOR_CLIENTS, import_now
 from zkv.client import AsyncClient, Client
 from zkv.errors import Unavailable, UsageError
 from zkv.worker.calls import Call, exit_with
@@ -120,11 +121,12 @@ def _check_result(result: object) -> None:
         raise UsageError("the function has returned a generator, whose code has not run: remove its `yield`")
 
 
-def main(channel_fd: int, stack_fd: int, protocol: int = 1) -> None:
+def main(channel_fd: int, stack_fd: int, protocol: int) -> None:
     """Serve the supervisor until it closes the socket."""
     if protocol != PROTOCOL:
         sys.stderr.write("the installed zkv cannot run jobs for this worker: restart the worker\n")
         os._exit(1)
+    import_now(FOR_CLIENTS)
     for descriptor in (channel_fd, stack_fd):
         os.set_inheritable(descriptor, False)
     channel = socket.socket(fileno=channel_fd)

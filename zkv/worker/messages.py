@@ -4,14 +4,12 @@ The supervisor sends the `WorkerOptions`, and the child answers with `Loaded` or
 `Run` with a `Finished`. It exits when the supervisor closes the socket.
 
 After a `pip install`, the supervisor starts children of another release. It therefore passes `PROTOCOL` as an argument,
-and a child that cannot serve it exits before it gets a job. The children of zkv 0.5 and 0.6 do so because they take no
-such argument. The supervisors of these releases pass none, and speak protocol 1.
+and a child that cannot serve it exits before it gets a job.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
 import pickle
 import socket
 import struct
@@ -22,7 +20,7 @@ from zkv.client.recipes.queues.delegation import ClaimState, PortableJob
 PROTOCOL: Final = 1
 """The version of all that is pickled here, including the options, the jobs and the errors, and of the child's signals.
 
-Increase it with any change that the other side of an earlier release would not understand.
+Increase it with any change that the other side of the last release would not understand.
 """
 _LENGTH: Final = struct.Struct("!I")
 
@@ -38,8 +36,8 @@ class Run(NamedTuple):
 
     number: int
     job: PortableJob
-    deadline_s: float = math.inf
-    """When the time limit ends, on the clock of `now_s`. A supervisor of zkv 0.5 sends none, and kills the child."""
+    deadline_s: float
+    """When the time limit ends, on the clock of `now_s`; infinite if there is none."""
 
 
 class Overdue(NamedTuple):

@@ -240,7 +240,6 @@ ROWS = {
     "--overflow disk": REFUSED,
     "--overflow disk --memory-limit 2MiB": lambda cluster: fill(cluster.kv) or cluster.kv.count() == 101,
     "--watch-history 1MiB": has(history_bytes=2**20),
-    "--oldest-client 0.1": has(oldest_client="0.1"),
 }
 """Options -> what must follow: a refusal, a warning, or a check of the running cluster. `has` is for the settings
 whose effects the scenarios and the simulator test.

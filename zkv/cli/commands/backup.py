@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from zkv._release import FOR_TOOLS, keep_sources
+from zkv._release import FOR_TOOLS, import_now
 from zkv.cli.common.admin_context import open_admin_link, slow_admin_options
 from zkv.cli.common.backup_options import backup_options
 from zkv.cli.common.options import CONTEXT, EXIT_UNAVAILABLE, CommandFailure, resolve_manager, was_given
@@ -90,7 +90,7 @@ def backup(
     from zkv.runtime.client.discovery import find_manager
     from zkv.runtime.node.host_and_zone import host_of
 
-    keep_sources(FOR_TOOLS)
+    import_now(FOR_TOOLS)
     is_named = bool(name)
     name = name or (MANUAL if backup_every is None else f"{host_of(os.environ)}:{schedule.directory}")
     # The managers of a launcher's cluster can move, and its run directory says where they are.

@@ -15,7 +15,7 @@ from zkv.cli.common.partial_work import print_result
 from zkv.core.node.memory.memory_limit import WRITE_THRESHOLD
 from zkv.core.settings import LIVE, MIN_MEMORY_BYTES, ClusterSettings, settings_of
 from zkv.core.units import exact_size
-from zkv.errors import TimedOut, UsageError
+from zkv.errors import TimedOut
 from zkv.text.render import as_json, byte_count
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ Examples:
 def set_settings(manager: str | None, timeout: float, json_: bool, yes: bool, **options: Any) -> None:
     """Change the memory limit or the eviction policy of a running cluster.
 
-    The command can also change --oldest-client. To limit one namespace, use `zkv admin namespace set`.
+    To limit one namespace, use `zkv admin namespace set`.
     """
     changes = {name: value for name, value in options.items() if value is not None}
     with open_admin_link(manager, timeout) as link:
@@ -63,7 +63,6 @@ def set_settings(manager: str | None, timeout: float, json_: bool, yes: bool, **
         new = old.amended(changes)
         nodes = _nodes_up(link)
         if changes:
-            _require_support(nodes)
             _confirm_lower_limit(old, new, nodes, yes=yes, json_=json_)
             if new.eviction not in (old.eviction, "none"):
                 _confirm_eviction(link.status(), yes=yes, json_=json_)
@@ -71,7 +70,7 @@ def set_settings(manager: str | None, timeout: float, json_: bool, yes: bool, **
                 new = new.amended(link.change_settings(changes))
             nodes = _wait_for_nodes(link, timeout)
     values = {name: getattr(new, name) for name in LIVE}
-    own_limits = {node["name"]: node["own_limit_bytes"] for node in nodes if node.get("own_limit_bytes") is not None}
+    own_limits = {node["name"]: node["own_limit_bytes"] for node in nodes if node["own_limit_bytes"] is not None}
     unconfirmed = [node["name"] for node in nodes if changes and node["has_settings"] is None]
     show = print_result if changes else echo
     if json_:
@@ -81,17 +80,11 @@ def set_settings(manager: str | None, timeout: float, json_: bool, yes: bool, **
     for name, limit in own_limits.items():
         echo(f"{name} keeps the memory limit with which it was started: {_shown(limit) if limit else 'none'}")
     if unconfirmed:
-        echo(f"These nodes run an earlier release, and cannot confirm the change: {', '.join(unconfirmed)}")
+        echo(f"These nodes have not reported their settings yet: {', '.join(unconfirmed)}")
 
 
 def _nodes_up(link: AdminLink) -> Sequence[NodeStatus]:
     return [node for node in link.status()["nodes"] if node["state"] == "up"]
-
-
-def _require_support(nodes: Sequence[NodeStatus]) -> None:
-    """Raise UsageError if the status comes from a manager that lacks the command."""
-    if any("has_settings" not in node for node in nodes):
-        raise UsageError("the manager runs a release that cannot change settings while it runs: upgrade the cluster")
 
 
 def _confirm_lower_limit(

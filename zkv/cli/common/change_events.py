@@ -12,7 +12,7 @@ from zkv.cli.common.output import echo
 from zkv.core.key_names import shortened
 from zkv.core.text import one_line
 from zkv.dump.tally import WriteTally
-from zkv.errors import AccessDenied, ZkvError
+from zkv.errors import ZkvError
 from zkv.runtime.randomness import SYSTEM_RANDOM
 
 TIMEOUT_S: Final = 5.0
@@ -46,9 +46,7 @@ def _report(manager: str, timeout_s: float, **fields: object) -> None:
         with AdminLink(manager, timeout_s=min(timeout_s, TIMEOUT_S)) as link:
             link.ask("record", request=SYSTEM_RANDOM.getrandbits(53), account=_account(), **fields)
     except (ZkvError, OSError) as error:
-        is_earlier_release = isinstance(error, AccessDenied) or str(error).startswith("unknown command")
-        if not is_earlier_release:
-            echo(f"Warning: this command may be missing from `zkv admin events`: {error}", err=True)
+        echo(f"Warning: this command may be missing from `zkv admin events`: {error}", err=True)
 
 
 def _account() -> str:

@@ -16,7 +16,7 @@ from typing import Any, Final, NoReturn, TypeVar
 
 import click
 
-from zkv._release import FOR_TOOLS, keep_sources
+from zkv._release import FOR_TOOLS, import_now
 from zkv._startup import quick_imports
 from zkv.cli.common.options import EXIT_CONDITION, EXIT_MISSING, MANAGER_HELP, SECRET_OPTION, Command, resolve_location
 from zkv.cli.common.output import echo, echo_raw
@@ -362,13 +362,14 @@ class ClientContext:
 
     def open(self, *, limit_s: float | None = None, subscribe: bool = False) -> Client:
         """Return a new client, for a command that prints its own errors. The arguments are those of `client`."""
-        is_short = limit_s is None and not subscribe
-        with quick_imports(is_short=is_short):
+        with quick_imports():
             manager = self.manager
-            from zkv.client import Client  # imported late: a usage error need not load ZeroMQ
+            # Imported late, because a usage error need not load ZeroMQ. Unlike `zkv.Client`, this omits the recipes.
+            from zkv.client.sync_client import Client
             from zkv.text.opaque_values import DISPLAY_ENCODING
-        if not is_short:
-            keep_sources(FOR_TOOLS)
+
+            if limit_s is not None or subscribe:  # the command may run for long
+                import_now(FOR_TOOLS)
 
         timeout_s = self.timeout_s if limit_s is None else min(self.timeout_s, limit_s)
         kv = Client(manager, timeout_s=timeout_s, subscribe=subscribe)

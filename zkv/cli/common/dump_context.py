@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from zkv._release import FOR_TOOLS, keep_sources
+from zkv._release import FOR_TRANSFERS, import_now
 from zkv.cli.common.options import resolve_location, resolve_manager
 from zkv.cli.common.output import echo
 from zkv.core.dates import TimeAndDate, is_notable
@@ -56,7 +56,7 @@ def manager_link(manager: str, timeout_s: float) -> AdminLink:
     """Return a connection to the manager."""
     from zkv.runtime.client.admin_link import AdminLink
 
-    keep_sources(FOR_TOOLS)  # a dump or a load may take hours
+    import_now(FOR_TRANSFERS)  # a dump or a load may take hours
     return AdminLink(manager, timeout_s=min(timeout_s, MANAGER_TIMEOUT_S))
 
 

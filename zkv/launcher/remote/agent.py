@@ -26,7 +26,7 @@ from typing import Any, Final
 import msgpack
 
 from zkv import __version__
-from zkv._release import FOR_LAUNCHERS, keep_sources
+from zkv._release import FOR_AGENTS, import_now
 from zkv.core.protocol.wire import PROTOCOL
 from zkv.errors import SettingError, ZkvError
 from zkv.launcher.files.log_follower import LogFollower
@@ -344,10 +344,14 @@ def _slurm_address(node: str) -> str:
 
 def main() -> None:
     """Run the agent until its launcher disconnects."""
-    keep_sources(FOR_LAUNCHERS)
+    import_now(FOR_AGENTS)
     try:
         Agent().run()
     except OSError as error:
         sys.exit(f"{error.filename or socket.gethostname()}: {error.strerror}")
     except ZkvError as error:
         sys.exit(str(error))
+
+
+if __name__ == "__main__":
+    main()

@@ -28,7 +28,8 @@ EXCLUDE_S: Final = 30.0
 JOB_POLL_S: Final = 10.0
 """Interval between polls of a job whose salloc has exited."""
 _FIND_PYTHON: Final = (
-    'for p in {}; do "$p" -P -c "import zkv.remote" 2>/dev/null && exec "$p" -P -m zkv.remote.keeper; done; '
+    'for p in {}; do "$p" -P -c "import zkv.launcher.remote" 2>/dev/null '
+    '&& exec "$p" -P -m zkv.launcher.remote.agent; done; '
     "echo {} >&2; exit 2"
 )
 

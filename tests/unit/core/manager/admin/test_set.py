@@ -16,11 +16,7 @@ def test_change_is_stored_before_the_reply_and_survives_a_restart():
     harness = ManagerHarness()
     effects = harness.step([harness.frame(wire.ADMIN, "F", ["set", {"memory_limit_bytes": MIB}], cluster=0)])
     assert [type(effect) for effect in effects if isinstance(effect, Persist | Send)] == [Persist, Send]
-    assert harness.admin("set", eviction="lru") == {
-        "memory_limit_bytes": MIB,
-        "eviction": "lru",
-        "oldest_client": "0.2",
-    }
+    assert harness.admin("set", eviction="lru") == {"memory_limit_bytes": MIB, "eviction": "lru"}
     harness.start_manager(2)
     assert (harness.manager.settings.memory_limit_bytes, harness.manager.settings.eviction) == (MIB, "lru")
 
@@ -45,7 +41,7 @@ def test_repeated_command_is_one_event():
 def test_invalid_command_changes_nothing(changes):
     harness = ManagerHarness(memory_limit_bytes=MIB, overflow="disk")
     before = harness.manager.settings
-    harness.refusal("set", **{"oldest_client": "0.1", **changes})
+    harness.refusal("set", **{"eviction": "lru", **changes})
     assert harness.manager.settings == harness.disk.settings == before
 
 
