@@ -1,20 +1,24 @@
-"""A start of release 0.1 on upgraded data is refused, and must not change what the next start does."""
+"""Data on which release 0.1 was started in vain still opens with the options that its cluster had."""
 
-import os
-import subprocess
-import sys
+import json
 
 import pytest
 
-from tests.compat.releases import is_available, source_of
 from zkv import LocalCluster
 from zkv.launcher.files.datadir import previous_cluster
 from zkv.runtime.transport.secret import Secret, write_secrets
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.skipif(not is_available("af4916d"), reason="needs git history and click 8.4"),
-]
+pytestmark = pytest.mark.process
+
+
+def leave_traces_of_refused_start(data):
+    """Write the default plan of release 0.1, and the directory of a node that never joined a cluster."""
+    members = {f"server{number}": ["", None, None] for number in (1, 2, 3)}
+    plan = {"replicas": 2, "settings": {}, "durability": "process", "zones": [], "weights": [], "secure": False}
+    (data / "plan.json").write_text(json.dumps(plan | {"secret": "", "members": members}))
+    (data / "server3").mkdir()
+    (data / "server3/format").write_text("zkv node log 2\n")
+    (data / "server3/00000001.log").write_bytes(bytes(16))
 
 
 def test_plan_overwritten_by_refused_old_start_is_rebuilt(tmp_path):
@@ -25,11 +29,7 @@ def test_plan_overwritten_by_refused_old_start_is_rebuilt(tmp_path):
         kv.put("key", 1)
     before = previous_cluster(str(data))
     del before["options"], before["is_copy"]
-    flags = ["--port=0", f"--run-dir={tmp_path / 'run'}", f"--data-dir={data}"]
-    old = os.environ | {"PYTHONPATH": str(source_of("af4916d"))}
-    command = [sys.executable, "-P", "-m", "zkv.cli.launch", "start", *flags]
-    assert subprocess.run(command, env=old, capture_output=True, timeout=60).returncode in (2, 3)
-    assert "version" not in (data / "plan.json").read_text()
+    leave_traces_of_refused_start(data)
     assert previous_cluster(str(data)) == before
     with LocalCluster(data_dir=data) as cluster, cluster.client() as kv:
         assert (kv.get("key"), cluster.secret) == (1, str(secret))

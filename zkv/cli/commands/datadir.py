@@ -76,8 +76,8 @@ def recover(path: Path, json_: bool) -> None:
     """
     from zkv.launcher.files.datadir import original_of
     from zkv.launcher.files.links import check_not_shared
+    from zkv.migrations.node_directories import stored_format
     from zkv.runtime.wal import node_directory
-    from zkv.runtime.wal.segments import read_format
     from zkv.runtime.wal.verify import node_directories
 
     if not path.is_dir():
@@ -86,7 +86,7 @@ def recover(path: Path, json_: bool) -> None:
     if directories != [path]:
         check_not_shared(directories[0].parent, original_of(directories[0].parent))
     for directory in directories:  # refuse before anything is changed
-        read_format(directory)
+        stored_format(directory)
         node_directory.check_unused(directory)
     actions = []
     for directory in directories:

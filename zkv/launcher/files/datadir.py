@@ -17,6 +17,7 @@ import shutil
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,8 +29,9 @@ from zkv.launcher.files.data_check import check_data, dangling_link, node_direct
 from zkv.launcher.files.dir_lock import DirectoryLock
 from zkv.launcher.files.disk_writer import Content
 from zkv.launcher.files.links import check_not_shared
-from zkv.launcher.files.spec_recovery import is_migrated, is_stray, rebuild_spec_fields, traits_of
+from zkv.launcher.files.spec_recovery import rebuild_spec_fields, traits_of
 from zkv.launcher.spec import MANAGER, Autoscale, ClusterSpec, NodeTraits
+from zkv.migrations.plans import convert_plan, current_plan, without_stray_nodes
 from zkv.runtime.files.format_version import check_version
 from zkv.runtime.files.origin import is_copied, origin_of
 from zkv.runtime.files.reserve import release_kept_space
@@ -37,7 +39,7 @@ from zkv.runtime.wal.node_directory import adopt_copy, has_segments, is_copy
 from zkv.text.render import counted
 
 SPEC_VERSION: Final = 2
-"""Version 1 has no "version", "options", "origin", "run_dir" or "formed". Version 3 is the marker of `switch`."""
+"""Version 3 is the marker of `switch`."""
 SPEC_FILE: Final = "plan.json"
 LOCATIONS_FILE: Final = "places.json"
 """Says where the nodes' data is, if it is on other machines (`zkv.launcher.remote.data_locations`)."""
@@ -50,8 +52,8 @@ STORED_FIELDS: Final = ("replicas", "settings", "durability", "zones", "weights"
 _OPTIONS: Final = ("port", "manager_restart", "respawn", "autoscale", "shard_map", "web")
 """Further stored fields, which the next start inherits by the rules of `zkv.launcher.files.resume`."""
 _GATEWAY_OPTIONS: Final = ("gateway", "gateway_port")
-"""Options that are stored only if there is a gateway. A release without gateways ignores them."""
-_LATER_OPTIONS: Final = ("gateway_namespace", "gateway_hold", "backup", "log_level", "log_format", "ports", "bind")
+"""Options that are stored only if there is a gateway."""
+_SPARSE_OPTIONS: Final = ("gateway_namespace", "gateway_hold", "backup", "log_level", "log_format", "ports", "bind")
 """Options that are stored only if they are set."""
 
 
@@ -64,7 +66,11 @@ def _read_spec_file(data_dir: Path) -> dict[str, Any]:
     if not isinstance(stored, dict):
         return {}
     check_version(stored, SPEC_VERSION, data_dir / SPEC_FILE)
-    return stored
+    return current_plan(stored, partial(_nodes_with_data, data_dir))
+
+
+def _nodes_with_data(data_dir: Path) -> list[Path]:
+    return without_stray_nodes([node for node in node_directories(data_dir) if has_segments(node)])
 
 
 def previous_cluster(data_dir: str) -> dict[str, Any] | None:
@@ -72,17 +78,12 @@ def previous_cluster(data_dir: str) -> dict[str, Any] | None:
 
     The result has the `STORED_FIELDS`, the "members" with their `NodeTraits`, and the number of "nodes". If they were
     recorded, it also has the launcher's "options", the "wanted_replicas" and whether the directory "is_copy". Raises
-    SettingError if a newer release wrote the directory.
+    SettingError if the plan has a newer version.
     """
     directory = Path(data_dir)
     stored = _read_spec_file(directory)
-    nodes = [node for node in node_directories(directory) if has_segments(node)]
+    nodes = _nodes_with_data(directory)
     was_secure = stored.get("secure") is True
-    if any(map(is_migrated, nodes)):
-        nodes = [node for node in nodes if not is_stray(node)]
-        # Release 0.1 sees such a directory as empty, and writes its defaults before its processes refuse to start.
-        if "version" not in stored and all(map(is_migrated, nodes)):
-            stored = {}
     found = {node.name: traits_of(node) for node in nodes}
     if not found and not all((directory / name).exists() for name in (SPEC_FILE, LOCATIONS_FILE)):
         return None
@@ -97,7 +98,7 @@ def previous_cluster(data_dir: str) -> dict[str, Any] | None:
             previous["wanted_replicas"] = int(stored["wanted_replicas"])
         if "options" in stored:
             options = {name: stored["options"][name] for name in _OPTIONS}
-            optional = _GATEWAY_OPTIONS + _LATER_OPTIONS
+            optional = _GATEWAY_OPTIONS + _SPARSE_OPTIONS
             options |= {name: stored["options"][name] for name in optional if name in stored["options"]}
             if "backup" in options:
                 options["backup"] = BackupSchedule(**options["backup"])
@@ -180,8 +181,8 @@ def merge_spec_fields(previous: Mapping[str, Any] | None, settings: Mapping[str,
 def _derive_replicas(previous: Mapping[str, Any], nodes: int, *, may_rise: bool) -> dict[str, int]:
     """Return the fields for the replicas of a start that gives no number. Raises SettingError if it would drop copies.
 
-    The number rises only if `may_rise`, because a plain restart must not need more memory than the cluster had. Data
-    of release 0.5 and earlier has no "wanted_replicas", so its number counts as given.
+    The number rises only if `may_rise`, because a plain restart must not need more memory than the cluster had. In a
+    plan without "wanted_replicas", the number counts as given.
     """
     last = previous.get("replicas", ClusterSettings().replicas)
     if 0 < nodes < min(previous.get("nodes", 0), previous.get("replicas", 0)):
@@ -209,7 +210,7 @@ def spec_files(
     options = list(_OPTIONS)
     if spec.gateway:
         options += _GATEWAY_OPTIONS
-    options += [name for name in _LATER_OPTIONS if fields.get(name)]
+    options += [name for name in _SPARSE_OPTIONS if fields.get(name)]
     content = {
         "version": SPEC_VERSION,
         **{name: fields[name] for name in STORED_FIELDS},
@@ -260,6 +261,7 @@ def open_data_dir(
             release_kept_space(data_dir / MANAGER)  # the launcher writes its files before the manager starts
             if spec.fresh:
                 delete(data_dir)
+            convert_plan(data_dir / SPEC_FILE, partial(_nodes_with_data, data_dir))
             if spec.restore:
                 for node in filter(is_copy, node_directories(data_dir)):
                     adopt_copy(node)
@@ -284,7 +286,7 @@ def open_data_dir(
 def _had_cluster(stored: Mapping[str, Any], data_dir: Path) -> bool:
     """Return whether a cluster has served from this directory, judging by files other than its WALs."""
     if stored:
-        return bool(stored.get("formed", True))
+        return stored.get("formed") is not False  # a damaged plan may lack the field
     is_marked = any((node / "extent").exists() for node in node_directories(data_dir))
     return is_marked or (data_dir / MANAGER / "manager.sqlite").exists()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -10,21 +9,8 @@ from typing import Any
 from zkv.core.settings import ClusterSettings
 from zkv.errors import ZkvError
 from zkv.launcher.spec import MANAGER, NodeTraits
+from zkv.runtime.wal.node_directory import recorded_starts
 from zkv.runtime.wal.node_options import read_options
-from zkv.runtime.wal.segments import SUFFIXES, all_segment_files, read_segment, segment_files
-
-
-def is_migrated(node: Path) -> bool:
-    """Return whether a node directory has WAL segments, all with a file suffix that release 0.1 ignores."""
-    return {file.suffix for file in all_segment_files(node)} == {SUFFIXES[3]}
-
-
-def is_stray(node: Path) -> bool:
-    """Return whether a refused start of release 0.1 created this directory: its node never joined a cluster."""
-    with suppress(ZkvError, OSError, ValueError):
-        if not is_migrated(node) and read_options(node) is None:
-            return not any(cluster for cluster, _ in _starts(node))
-    return False
 
 
 def traits_of(node: Path) -> NodeTraits:
@@ -63,18 +49,7 @@ def _settings(data_dir: Path, nodes: list[Path]) -> dict[str, Any]:
         return dict(stored.settings.to_wire())
     for node in nodes:
         with suppress(ZkvError, OSError, ValueError):
-            for cluster, settings in _starts(node):
+            for cluster, settings in recorded_starts(node):
                 if cluster:
                     return dict(ClusterSettings.from_wire(settings).to_wire())
     return {}
-
-
-def _starts(node: Path) -> Iterable[tuple[int, dict[str, Any]]]:
-    """Yield the cluster id and the settings of each start recorded in a WAL, from the newest segment to the oldest."""
-    from zkv.core.node.storage.wal_records import NodeStarted, unpack_records
-
-    for number, file in reversed(segment_files(node).items()):
-        for _, _, body in read_segment(number, file):
-            yield from (
-                (record.cluster, record.settings) for record in unpack_records(body) if isinstance(record, NodeStarted)
-            )

@@ -6,7 +6,7 @@ them; otherwise a background thread of the writer syncs once a second.
 
     writer            appends to the WAL, syncs it, and rolls and retires segments
     segments          the on-disk format, and reading a WAL for replay
-    directory         names, migrates and checks the files of a running node
+    directory         names and checks the files of a running node
     directory_lock    claims the directory for one node
     previous_run      what earlier runs have left in the directory
     needed_segments   the active and the finished segments, and their descriptors

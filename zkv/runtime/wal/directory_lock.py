@@ -8,13 +8,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from zkv.errors import UsageError
-from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, sync_path, write_atomically
 from zkv.runtime.files.lock import open_locked
-from zkv.runtime.files.places import VOLUME_ENTRIES
 from zkv.runtime.system import boot_id, sync_file
-from zkv.runtime.wal import node_options
-from zkv.runtime.wal import segments as layout
-from zkv.runtime.wal.segments import FORMAT, INCOMPLETE
+from zkv.runtime.wal.node_directory import has_segments
+from zkv.runtime.wal.segments import COPY_MARK, INCOMPLETE
 
 
 class DirectoryLock:
@@ -40,7 +37,7 @@ class DirectoryLock:
     def take_again(self) -> None:
         """Replace a lock that is no longer held. Raises UsageError if the path now leads to other data."""
         self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if layout.all_segment_files(self._path) and not is_same(os.fstat(self._directory), self._path):
+        if has_segments(self._path) and not is_same(os.fstat(self._directory), self._path):
             raise UsageError(f"{self._path} was replaced by a directory with other data")
         self.take()
 
@@ -63,7 +60,7 @@ class DirectoryLock:
 
     def sign(self, *, is_copy: bool) -> None:
         """Write the `identity` into the lock file, so that the next run can detect a copy or a reboot."""
-        mark = layout.COPY_MARK if is_copy else ""
+        mark = COPY_MARK if is_copy else ""
         os.pwrite(self.fd, (mark + " ".join(self.identity())).ljust(100).encode(), 0)
         sync_file(self.fd)
 
@@ -73,34 +70,6 @@ class DirectoryLock:
         if os.fstat(self._directory).st_nlink:
             os.close(os.open(INCOMPLETE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600, dir_fd=self._directory))
             sync_file(self._directory)
-
-
-def check_format(path: Path) -> int:
-    """Return the directory's format, and correct its `format` file. Raises UsageError if it is not zkv's."""
-    version = layout.read_format(path)
-    files = layout.segment_files(path).values()
-    if any(file.suffix == layout.SUFFIXES[FORMAT] for file in files):
-        found = FORMAT  # in a copy, the `format` file may predate a migration
-    elif version is not None:
-        found = version
-    elif files:
-        found = 2
-    else:
-        found = FORMAT
-    if version is None:
-        names = {file.name for file in path.iterdir() if file.suffix != TEMPORARY_SUFFIX}
-        names -= {"format", "lock", INCOMPLETE, node_options.FILE_NAME, *VOLUME_ENTRIES}
-        has_new_segments = bool(files) and found == FORMAT
-        is_a_wal = "extent" in names or has_new_segments
-        if names and not is_a_wal:
-            raise UsageError(
-                f"{path} is not a zkv data directory (it contains {min(names)}): choose another --data-dir"
-            )
-    if found != version:
-        write_atomically(path / "format", layout.format_line(found))
-        with suppress(PermissionError):
-            sync_path(path.parent)
-    return found
 
 
 def close_all(*fds: int) -> None:

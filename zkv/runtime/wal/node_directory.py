@@ -1,4 +1,7 @@
-"""Inspect and repair a node's data directory from outside the node, for launchers and offline commands."""
+"""Inspect and repair a node's data directory from outside the node, for launchers and offline commands.
+
+A directory may be one that no node has converted yet, so its files are found through `zkv.migrations`.
+"""
 
 from __future__ import annotations
 
@@ -7,10 +10,11 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zkv.core.protocol import wire
 from zkv.errors import UsageError
+from zkv.migrations.node_directories import convert_node_directory, has_old_segments, stored_format, stored_segments
 from zkv.runtime.files.atomic import sync_path, write_atomically
 from zkv.runtime.files.lock import LocksUnsupported, open_locked
 from zkv.runtime.system import sync_file
@@ -20,8 +24,7 @@ from zkv.runtime.wal.segments import (
     UNREADABLE,
     WalDamaged,
     WalReader,
-    all_segment_files,
-    read_format,
+    read_segment,
     read_segments,
     segment_files,
     set_aside,
@@ -70,7 +73,7 @@ class ReplayedData(NamedTuple):
 
 def has_segments(directory: Path) -> bool:
     """Return whether the directory holds any WAL segment."""
-    return bool(all_segment_files(directory))
+    return bool(segment_files(directory)) or has_old_segments(directory)
 
 
 def link_problem(*directories: Path) -> str:
@@ -148,7 +151,7 @@ def adopt_copy(directory: Path) -> None:
 
 
 def _open_wal(directory: Path) -> WalReader:
-    return WalReader(directory, is_original=bool(_lock_matches(directory)))
+    return WalReader(directory, is_original=bool(_lock_matches(directory)), files=stored_segments(directory))
 
 
 def _set_asides(directory: Path) -> tuple[Path, ...]:
@@ -164,7 +167,7 @@ def inspect(directory: Path) -> Inspection:
     """Check every record of a node directory, without changing anything. A missing directory has no problem."""
     found = Inspection()
     try:
-        found = found._replace(format=read_format(directory), is_copy=is_copy(directory))
+        found = found._replace(format=stored_format(directory), is_copy=is_copy(directory))
         wal = _open_wal(directory)
         found = found._replace(
             is_incomplete=wal.is_incomplete,
@@ -180,6 +183,17 @@ def inspect(directory: Path) -> Inspection:
     except OSError as error:
         return found._replace(problem=f"cannot read {error.filename or directory}: {error.strerror}")
     return found
+
+
+def recorded_starts(directory: Path) -> Iterator[tuple[int, dict[str, Any]]]:
+    """Yield the cluster id and the settings of each start recorded in a WAL, from the newest segment to the oldest."""
+    from zkv.core.node.storage.wal_records import NodeStarted, unpack_records
+
+    for number, file in reversed(stored_segments(directory).items()):
+        for _, _, body in read_segment(number, file):
+            for record in unpack_records(body):
+                if isinstance(record, NodeStarted):
+                    yield record.cluster, record.settings
 
 
 def replay(directory: Path) -> ReplayedData:
@@ -222,7 +236,7 @@ def _count_stale_keys(port: WalPort, wal: WalReader) -> tuple[dict[int, int], st
     storage.store.chores.finish()
     storage.stale.loading |= shards
     try:
-        while loader := port.load_from_segments(partial(read_segments, wal.path), wal.read_value):
+        while loader := port.load_from_segments(partial(read_segments, wal.path, files=wal.files), wal.read_value):
             for _ in loader:
                 pass
     except UNREADABLE as error:
@@ -237,18 +251,19 @@ def recover(directory: Path) -> list[str]:
     complete replicas on other nodes are preferred. Raises UsageError if a node is running on the directory or its
     format is unsupported, and OSError.
     """
-    read_format(directory)
+    stored_format(directory)
     done = []
     with _locked(directory) as lock:
         aside = _restorable(directory)
         if aside:
+            convert_node_directory(directory)
             if has_segments(directory):
                 set_aside(directory)
             (directory / "extent").unlink(missing_ok=True)
             os.ftruncate(lock, 0)
             # Write the marker first, in case this process crashes while it moves the files.
             write_atomically(directory / INCOMPLETE, "")
-            for file in segment_files(aside).values():
+            for file in stored_segments(aside).values():
                 file.rename(directory / file.name)
             sync_path(directory)
             done.append(f"restored the WAL that was set aside in {aside}")
@@ -281,7 +296,7 @@ def _restorable(directory: Path) -> Path | None:
         return None
     for aside in reversed(asides):
         try:
-            earlier = _replay(WalReader(aside, is_original=False, is_incomplete=True))
+            earlier = _replay(WalReader(aside, is_original=False, is_incomplete=True, files=stored_segments(aside)))
         except WalDamaged:
             continue
         has_data = any(earlier.positions.values()) or any(earlier.stale_keys.values())

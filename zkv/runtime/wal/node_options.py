@@ -1,7 +1,6 @@
 """Record a node's own options in its data directory.
 
-Release 0.1 overwrites a launcher's `plan.json` with its defaults before it rejects directories of format 3. It never
-touches this file, so a later launcher can rebuild the cluster spec from it.
+A launcher rebuilds the cluster's spec from these files if its `plan.json` is lost or damaged.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from zkv.runtime.files.atomic import sync_path
 from zkv.runtime.wal.directory import WalDirectory
 from zkv.runtime.wal.retired_segments import RetiredSegments
-from zkv.runtime.wal.segments import COPY_MARK, FORMAT, Record, WalReader
+from zkv.runtime.wal.segments import COPY_MARK, Record, WalReader
 
 logger = logging.getLogger("zkv.node")
 
@@ -38,8 +38,10 @@ class PreviousRun:
         has_own_extent = self.has_run_here and bool(self.reader.extent.last)
         self.has_crashed: bool | None = None
         """Whether the previous run ended without closing the WAL, or None if the directory does not show that."""
-        if has_own_extent and directory.format == FORMAT:  # format 2 does not mark a clean stop
-            self.has_crashed = not self.reader.extent.is_closed
+        if has_own_extent and self.reader.extent.is_closed:
+            self.has_crashed = False
+        elif has_own_extent and self.reader.created_ns:  # a WAL without checkpoints does not mark a clean stop either
+            self.has_crashed = True
 
         self.is_intact = True
         """Whether every write of earlier runs is present: the machine has not rebooted, or every write was synced."""
@@ -62,12 +64,10 @@ class PreviousRun:
         # Later segments were never synced, or a backup was unpacked over them. They are kept if they hold anything.
         later = [file for number, file in found.files.items() if number > last and any(read(number))]
         directory.move_aside(found.foreign + later)
-        if directory.format == FORMAT:
-            directory.rename_segments()
-        for number, found_file in found.files.items():
-            if found_file in later:
+        sync_path(directory.path)  # the names of the segments must be on disk before another one follows them
+        for number, file in found.files.items():
+            if file in later:
                 continue
-            file = directory.file(number)
             size = file.stat().st_size
             if number > last:
                 logger.info("deleting %s, which was never synced", file)

@@ -7,7 +7,7 @@
     options.json      the options of the last run (`zkv.runtime.wal.node_options`)
     users             the table of users, once it has been changed (`zkv.runtime.node.users_file`)
     reserve           holds space for the next start, if the node was stopped on a nearly full disk
-    00000001.wal …    the segments (`.log` in format 2); only the last one is appended to
+    00000001.wal …    the segments; only the last one is appended to
     damaged1/ …       segments that a node could not use
 
 Integers are little-endian. `extent` is a record with the first and last segment and the last one's size (three u64), as
@@ -18,12 +18,9 @@ of its body (two u32) and the body. A body is a MessagePack array of the `[type,
 `zkv.core.node.storage.wal_records` defines; the first types are the parts of a BATCH (`zkv.core.protocol.messages`).
 The first such body of a segment is the *segment header*: the node's state apart from its entries.
 
-In format 3, a body may instead be a `Checkpoint`: the byte `c1`, the oldest segment that a replay needs, and the WAL's
-creation time in nanoseconds (two u64). Checkpoints let a copy be verified without `extent`. Type 15, which holds
-appends as suffixes, occurs only in format 3.
-
-A running node migrates from format 2 by replacing `format` and then renaming the segments. The next start completes an
-interrupted migration.
+A body may instead be a `Checkpoint`: the byte `c1`, the oldest segment that a replay needs, and the WAL's creation time
+in nanoseconds (two u64). Checkpoints let a copy be verified without `extent`. A node begins each new segment with one,
+but the segments that `zkv.migrations.node_directories` has converted have none.
 """
 
 from __future__ import annotations
@@ -31,27 +28,21 @@ from __future__ import annotations
 import os
 import re
 import zlib
-from collections.abc import Generator, Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from pathlib import Path
 from struct import Struct
 from typing import Final, NamedTuple
 
 from zkv.core.node.entries import WalLocation
 from zkv.core.protocol import wire
-from zkv.errors import UsageError, ZkvError
+from zkv.errors import ZkvError
 
 FORMAT: Final = 3
-SUFFIXES: Final = {2: ".log", 3: ".wal"}
-"""Suffix of new segments, by format."""
-MARKED_FORMAT_LINE: Final = "zkv 0.6 node log 3\n"
-"""The file `format` once the WAL may have range keys, or records from type 16 on. Releases before 0.6 then refuse the
-directory. They would take those records for damage, and start without data.
-"""
+FORMAT_LINE: Final = "zkv 0.6 node log 3\n"
+"""The content of the file `format`."""
+SUFFIX: Final = ".wal"
 COPY_MARK: Final = "copy-"
-"""Precedes the inode in the file `lock` while a copied directory has inherited shards (SAFETY 36). Releases before 0.6
-then see another inode, and treat the whole directory as a copy.
-"""
+"""Precedes the inode in the file `lock` while a copied directory has inherited shards (SAFETY 36)."""
 INCOMPLETE: Final = "incomplete"
 RECORD_HEADER: Final = Struct("<II")
 """The length and CRC-32 of a record's body."""
@@ -59,11 +50,10 @@ PREDECESSOR: Final = Struct("<QQ")
 """The number and size of the preceding segment."""
 _EXTENT: Final = Struct("<QQQ")
 _CLOSED: Final = b"\x01"
-"""Follows the extent of a closed WAL, in format 3 only."""
+"""Follows the extent of a closed WAL."""
 _CHECKPOINT: Final = Struct("<cQQ")
 _CHECKPOINT_TAG: Final = b"\xc1"
 """MessagePack never uses this byte, so no body from the core starts with it."""
-_SEGMENT_NAME: Final = re.compile(r"[0-9]{8}\.(log|wal)")
 _BODY_START: Final = re.compile(rb"(?=[\x91-\x9f][\x92-\x9f]|\xdc..[\x92-\x9f])", re.DOTALL)
 """Matches the possible start of a body from the core, which is a MessagePack array of short arrays."""
 
@@ -119,70 +109,24 @@ def framed(body: bytes) -> bytes:
     return RECORD_HEADER.pack(len(body), zlib.crc32(body)) + body
 
 
-def segment_name(number: int, version: int = FORMAT) -> str:
+def segment_name(number: int) -> str:
     """Return the file name of a segment."""
-    return f"{number:08}{SUFFIXES[version]}"
+    return f"{number:08}{SUFFIX}"
 
 
-def all_segment_files(directory: Path) -> list[Path]:
-    """Return the segments of both formats in a directory, in order."""
+def segment_files(directory: Path, suffix: str = SUFFIX) -> dict[int, Path]:
+    """Return the segments in a directory by number, in order. Raises OSError."""
     try:
         names = sorted(os.listdir(directory))
     except (FileNotFoundError, NotADirectoryError):
-        return []
-    return [directory / name for name in names if _SEGMENT_NAME.fullmatch(name)]
-
-
-def segment_files(directory: Path) -> dict[int, Path]:
-    """Return the live segments of a directory by number, in order.
-
-    A backup that is unpacked over other data leaves segments of both formats, and then the file `format` decides which
-    are live. Only an interrupted migration has live segments of both formats. Raises OSError, and UsageError for a
-    directory that has both kinds and an unsupported format.
-    """
-    files = all_segment_files(directory)
-    old = {int(file.stem): file for file in files if file.suffix == SUFFIXES[2]}
-    new = {int(file.stem): file for file in files if file.suffix == SUFFIXES[FORMAT]}
-    if not old or not new:
-        return old or new
-    if read_format(directory) == 2:
-        return old
-    # A segment is created in format 3 only after the migration, or by the rewrite of a WAL that failed during it.
-    is_migrated = bool(_created_ns(new[max(new)])) and not (directory / INCOMPLETE).exists()
-    if is_migrated:
-        return new
-    if old.keys() & new.keys():  # a migration renames, so it never leaves a number in both formats
-        return new
-    return dict(sorted((old | new).items()))
+        return {}
+    pattern = re.compile("([0-9]{8})" + re.escape(suffix))
+    return {int(match[1]): directory / name for name in names if (match := pattern.fullmatch(name))}
 
 
 def open_segment(directory: Path, number: int) -> int:
-    """Open a segment for reading. The old name is tried first, because a migration may rename the file meanwhile."""
-    with suppress(FileNotFoundError):
-        return os.open(directory / segment_name(number, 2), os.O_RDONLY | os.O_CLOEXEC)
+    """Open a segment for reading, and return the descriptor."""
     return os.open(directory / segment_name(number), os.O_RDONLY | os.O_CLOEXEC)
-
-
-def format_line(version: int) -> str:
-    """Return the content of the file `format`."""
-    return f"zkv node log {version}\n"
-
-
-def read_format(directory: Path) -> int | None:
-    """Return the format of a directory, or None if it names none. Raises UsageError for an unsupported one."""
-    try:
-        found = (directory / "format").read_text(errors="replace").strip()
-    except FileNotFoundError:
-        return None
-    if found == MARKED_FORMAT_LINE.strip():
-        return FORMAT
-    known = {format_line(version).strip(): version for version in SUFFIXES}
-    if found and found not in known:
-        raise UsageError(
-            f"{directory} was written by another version of zkv: its format is {found[:40]!r}, but this version reads "
-            f"{' and '.join(map(repr, known))}; use the other version, or choose another directory with --data-dir"
-        )
-    return known.get(found)
 
 
 def read_extent(directory: Path) -> Extent:
@@ -262,12 +206,19 @@ def _readable_records(number: int, file: Path) -> Iterator[Record]:
         at = candidate.start() - RECORD_HEADER.size
 
 
-def read_segments(directory: Path, numbers: range, skips_damage: bool) -> Iterator[Record]:
-    """Yield the records of the segments of a stale copy. Raises OSError, and WalDamaged unless `skips_damage`."""
+def read_segments(
+    directory: Path, numbers: range, skips_damage: bool, files: Mapping[int, Path] | None = None
+) -> Iterator[Record]:
+    """Yield the records of the segments of a stale copy. Raises OSError, and WalDamaged unless `skips_damage`.
+
+    `files` replaces the `segment_files` of the directory.
+    """
+    if files is None:
+        files = segment_files(directory)
     for number in numbers:
-        file = segment_files(directory).get(number)
+        file = files.get(number)
         if skips_damage:
-            if file is not None:
+            if file is not None and file.exists():
                 yield from _readable_records(number, file)
             continue
         if file is None:
@@ -276,12 +227,14 @@ def read_segments(directory: Path, numbers: range, skips_damage: bool) -> Iterat
         end = yield from read_segment(number, file)
         if end < size:
             raise WalDamaged(f"{file} is damaged at byte {end:,} of {size:,}")
-        if number + 1 in numbers and _predecessor(directory, number + 1) != PREDECESSOR.pack(number, size):
+        following = files.get(number + 1) if number + 1 in numbers else None
+        if following is not None and _predecessor(following) != PREDECESSOR.pack(number, size):
             raise WalDamaged(f"{file} was truncated")
 
 
-def _predecessor(directory: Path, number: int) -> bytes:
-    return read_location(directory, WalLocation(number, 0, PREDECESSOR.size, 0))
+def _predecessor(file: Path) -> bytes:
+    with file.open("rb") as stream:
+        return stream.read(PREDECESSOR.size)
 
 
 def read_location(directory: Path, location: WalLocation) -> bytes:
@@ -312,7 +265,7 @@ def _scan(file: Path) -> _Scan:
     return _Scan(end, has_header, checkpoint)
 
 
-def _created_ns(file: Path) -> int:
+def created_ns_of(file: Path) -> int:
     """Return when the WAL of this segment was created, or 0 if the segment does not record it."""
     for _, body in _bodies(file):
         return _checkpoint_in(body).created_ns if _is_checkpoint(body) else 0
@@ -330,13 +283,21 @@ class WalReader:
     closed WAL is valid for copies too.
     """
 
-    def __init__(self, directory: Path, *, is_original: bool, is_incomplete: bool = False) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        is_original: bool,
+        is_incomplete: bool = False,
+        files: Mapping[int, Path] | None = None,
+    ) -> None:
+        """`files` replaces the `segment_files` of the directory."""
         self.path = directory
         self.extent = read_extent(directory)
-        self.files = segment_files(directory)
+        self.files = segment_files(directory) if files is None else dict(files)
         self.is_incomplete = is_incomplete or (directory / INCOMPLETE).exists()
         """Whether gaps are expected, in which case every valid record is read."""
-        self.foreign = sorted(set(all_segment_files(directory)).difference(self.files.values()))
+        self.foreign: list[Path] = []
         """Segments that belong to a different WAL, left behind when a copy was made over other data."""
         self.created_ns = 0
         self.sizes: dict[int, int] = {}
@@ -360,14 +321,10 @@ class WalReader:
         return not self.gap and max(self.sizes.items(), default=(0, 0)) < self.extent.end
 
     def _exclude_foreign(self) -> None:
-        created = {number: _created_ns(file) for number, file in self.files.items()}
+        created = {number: created_ns_of(file) for number, file in self.files.items()}
         latest = max(created.values())
-        last = max(number for number in created if created[number] == latest)
-        for number, file in list(self.files.items()):
-            is_of_older_wal = 0 < created[number] < latest
-            # Format 2 never follows format 3 in one WAL.
-            is_out_of_order = number > last and file.suffix == SUFFIXES[2]
-            if is_of_older_wal or is_out_of_order:
+        for number in created:
+            if 0 < created[number] < latest:
                 self.foreign.append(self.files.pop(number))
 
     def _select(self, trusts_extent: bool) -> None:
@@ -394,7 +351,8 @@ class WalReader:
         elif tail.checkpoint is not None:
             first = tail.checkpoint.first
         else:
-            # Format 2. An extent that is newer than the copy may omit segments whose entries moved beyond its end.
+            # There is no checkpoint. An extent that is newer than the copy may omit segments whose entries moved
+            # beyond the copy's end.
             is_within_copy = extent.last != 0 and extent.end <= (last, tail.end)
             first = extent.first if is_within_copy else 1
         self.sizes = {number: size for number, size in sizes.items() if first <= number < last}
@@ -451,8 +409,7 @@ class WalReader:
         """Return whether a segment confirms the size of its predecessor, which detects truncation at a record
         boundary.
         """
-        with self.files[number].open("rb") as stream:
-            return stream.read(PREDECESSOR.size) == PREDECESSOR.pack(number - 1, size_before)
+        return _predecessor(self.files[number]) == PREDECESSOR.pack(number - 1, size_before)
 
     def _describe(self, number: int, end: int) -> str:
         if number not in self.files:
@@ -487,13 +444,19 @@ class WalReader:
         return None
 
 
-def move_aside(directory: Path, files: Iterable[Path]) -> Path:
-    """Move files into the next unused `damagedN` directory, and return its path."""
+def new_aside(directory: Path) -> Path:
+    """Create the next unused `damagedN` directory, and return its path."""
     number = 1
     while (directory / f"damaged{number}").exists():
         number += 1
     aside = directory / f"damaged{number}"
     aside.mkdir()
+    return aside
+
+
+def move_aside(directory: Path, files: Iterable[Path]) -> Path:
+    """Move files into a new `damagedN` directory, and return its path."""
+    aside = new_aside(directory)
     for file in files:
         file.rename(aside / file.name)
     return aside
@@ -501,11 +464,7 @@ def move_aside(directory: Path, files: Iterable[Path]) -> Path:
 
 def set_aside(directory: Path) -> Path:
     """Move the whole WAL into a new `damagedN` directory, and return its path."""
-    live = segment_files(directory).values()
-    others = set(all_segment_files(directory)).difference(live)
-    if others:
-        move_aside(directory, others)
-    aside = move_aside(directory, live)
+    aside = move_aside(directory, segment_files(directory).values())
     for name in ("extent", INCOMPLETE):
         (directory / name).unlink(missing_ok=True)
     return aside

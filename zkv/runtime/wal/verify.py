@@ -21,10 +21,11 @@ from zkv.core.manager.effects import StoredState
 from zkv.core.manager.state.pages import StatePages
 from zkv.core.placement.initial import natural_order
 from zkv.errors import UsageError, ZkvError
+from zkv.migrations.node_directories import stored_format, stored_segments
 from zkv.runtime.manager.stores.sqlite import FILE_NAME, Sqlite
 from zkv.runtime.node.users_file import read_users
 from zkv.runtime.wal.node_directory import Inspection, ReplayedData, has_segments, inspect, link_problem, replay
-from zkv.runtime.wal.segments import WalDamaged, WalReader, read_format
+from zkv.runtime.wal.segments import WalDamaged, WalReader
 
 PAGE_BYTES: Final = 4096
 """While a write is in progress, other processes see the file end at a multiple of this size."""
@@ -113,12 +114,12 @@ def _cut_short(directory: Path) -> str:
     It is no evidence that the segments end before `extent`, because a tool may copy that file last while the node keeps
     writing. Such a copy still has all other files, and its last segment has a size that the original once had.
     """
-    wal = WalReader(directory, is_original=False)
+    wal = WalReader(directory, is_original=False, files=stored_segments(directory))
     if not wal.files:
         return ""  # a drained node deletes its WAL, and `coverage` notices if the map still needs this one
     if not wal.extent.last:
         return "the file `extent` is missing or invalid"
-    if read_format(directory) is None:
+    if stored_format(directory) is None:
         return "the file `format` is missing or empty"
     number, file = max(wal.files.items())
     size = file.stat().st_size

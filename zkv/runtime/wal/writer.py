@@ -48,7 +48,6 @@ from zkv.runtime.wal.needed_segments import NeededSegments
 from zkv.runtime.wal.previous_run import PreviousRun
 from zkv.runtime.wal.retired_segments import RetiredSegments
 from zkv.runtime.wal.segments import (
-    FORMAT,
     INCOMPLETE,
     PREDECESSOR,
     RECORD_HEADER,
@@ -101,6 +100,9 @@ class WalWriter:
             raise UsageError(
                 f"cannot use the data directory {directory}: {_reason(error)}; choose another one with --data-dir"
             ) from error
+        except ZkvError:
+            self._lock.release()
+            raise
         found = self.previous.reader
         self.is_copy = self.previous.is_copy
         """Whether the directory still has data that was copied from another node (SAFETY 36)."""
@@ -129,7 +131,7 @@ class WalWriter:
         self._lacks_entries = False
         """Whether that rewrite is unfinished. `synced_appends` does not advance until it is finished."""
         self._files_lock = threading.Lock()
-        """Held while files are checked, renamed or deleted."""
+        """Held while files are checked or deleted."""
         self._sync_lock = threading.Lock()
         self._syncer = SyncThread(self._sync_in_background, SYNC_S)
         self.watchdog = DiskWatchdog(logger, f"the WAL in {self.path}", _IF_SLOW[durability])
@@ -139,28 +141,6 @@ class WalWriter:
         self.is_copy = False
         with self.watchdog.event_loop, self._catch_io_errors():
             self._lock.sign(is_copy=self.is_copy)
-
-    def upgrade_format(self) -> None:
-        """Migrate the directory to the newest format, which earlier releases cannot open. An I/O error sets `failure`.
-
-        This may be called at any time after `begin`, and does nothing once it has succeeded.
-        """
-        if self.directory.format == FORMAT or self.failure is not None or self.room.is_full:
-            return
-        with self._files_lock, self._catch_io_errors():
-            self.directory.upgrade_format()
-            self._write(self._checkpoint(), both_reserves=True)
-
-    def mark_format(self) -> None:
-        """Make releases before 0.6 refuse the directory. This may be called like `upgrade_format`, and follows it."""
-        if self.directory.is_marked:
-            return
-        if self.directory.format < FORMAT:  # the mark names the newest format
-            return
-        if self.failure is not None or self.room.is_full:
-            return
-        with self._files_lock, self._catch_io_errors():
-            self.directory.mark_format()
 
     def free_bytes(self) -> int:
         """Return the free space of the disk, or 0 if a quota is used up. An I/O error sets `failure`."""
@@ -198,10 +178,7 @@ class WalWriter:
 
     def read(self, number: int) -> Generator[Record, None, int]:
         """Yield the records of a segment up to the first invalid one. Return the number of valid bytes."""
-        file = self.directory.file(number)
-        if not file.exists():  # it may still have its name of another format
-            file = self.previous.reader.files.get(number, file)
-        return layout.read_segment(number, file)
+        return layout.read_segment(number, self.directory.file(number))
 
     def prefetch(self, number: int) -> threading.Thread:
         """Start and return a thread that loads a segment into the page cache, so that `read` does not wait for the
@@ -309,8 +286,6 @@ class WalWriter:
         self._syncer.wake()
 
     def _checkpoint(self) -> bytes:
-        if self.directory.format < FORMAT:
-            return b""
         first = self.segments.oldest()
         if not self.segments.finished and self.segments.fd < 0:
             first += 1  # the WAL begins with the segment that is being created
@@ -491,7 +466,7 @@ class WalWriter:
             if not self.has_room(needed_bytes, both_reserves=False):
                 raise OSError(errno.ENOSPC, f"the disk is full, and {needed_bytes:,} bytes are needed")
             self.reserves.release(1, both=True)  # for the small files
-            self.directory.record_format()
+            self.directory.record_format()  # the file may have been lost
             self.directory.record_options()
             self._lock.sign(is_copy=self.is_copy)
             self.segments.abandon_active()
@@ -524,7 +499,7 @@ class WalWriter:
             if self.failure is None:
                 with self.watchdog.event_loop, self._catch_io_errors():
                     self._check_files()
-                    self._sync_and_record(is_closed=self.directory.format == FORMAT)
+                    self._sync_and_record(is_closed=True)
             if self.failure is not None:
                 logger.error("the WAL in %s is not up to date: %s", self.path, self.failure)
         self.watchdog.close()

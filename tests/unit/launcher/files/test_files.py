@@ -34,7 +34,7 @@ def store(run_dir, **fields):
     """Write the spec of a cluster with one node, and return its data directory."""
     data = run_dir / "data"
     (data / "server1").mkdir(parents=True)
-    (data / "server1/00000001.log").touch()
+    (data / "server1/00000001.wal").touch()
     spec = ClusterSpec(run_dir=str(run_dir), nodes=1, replicas=1, data_dir=str(data), **fields)
     for path, content in spec_files(spec, {"server1": NodeTraits("rack")}, formed=True).items():
         path.write_bytes(content.data)

@@ -74,7 +74,7 @@ def store_cluster(run_dir):
     members = {name: NodeTraits("rack") for name in ("server1", "server2", "server3")}
     for name in members:
         (data / name).mkdir(parents=True)
-        (data / name / "00000001.log").touch()
+        (data / name / "00000001.wal").touch()
     fields = {"zones": ("rack",), "respawn": True, "secure": True, "autoscale": Autoscale(2, 6, 3.0, 4.0)}
     spec = ClusterSpec(str(run_dir), 3, 2, data_dir=str(data), settings={"history_bytes": 3 * MIB}, **fields)
     for path, content in spec_files(spec, members, formed=True).items():
@@ -231,7 +231,7 @@ def store_start(run_dir, flags, nodes_at_stop=None):
     shutil.rmtree(spec.data_dir, ignore_errors=True)
     for name in members:
         (run_dir / "data" / name).mkdir(parents=True)
-        (run_dir / "data" / name / "00000001.log").touch()
+        (run_dir / "data" / name / "00000001.wal").touch()
     for path, content in spec_files(spec, members, formed=True).items():
         path.write_bytes(content.data)
     return spec
@@ -280,7 +280,7 @@ def test_replicas_that_a_forced_drain_has_cost_are_reported_and_return_with_the_
     assert [store_start(tmp_path, flags).replicas for flags in ("", "--nodes 5")] == [2, 4]
 
 
-def test_replicas_of_an_earlier_release_count_as_given(tmp_path):
+def test_replicas_of_a_plan_without_wanted_replicas_count_as_given(tmp_path):
     store_start(tmp_path, "--nodes 1")
     plan = json.loads((tmp_path / "data/plan.json").read_text())
     del plan["wanted_replicas"]

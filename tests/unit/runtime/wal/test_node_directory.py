@@ -1,54 +1,23 @@
-"""Node directories: the format migration, copies taken during writes, damage, and disk failures."""
+"""Node directories: formats, copies taken during writes, damage, and disk failures."""
 
 from __future__ import annotations
 
 import errno
-import json
 import os
 import shutil
 from contextlib import closing
 
 import pytest
-from click.testing import CliRunner
 
 from tests.process.support import eventually
-from tests.scenario.harness import Bench, apply_event, enable_wal
+from tests.support.wal_node import WalNode, command, contents, killed, replayed, stopped, unpack
 from zkv.cli.commands.datadir import recover, verify
 from zkv.core.disk_room import LEAVE_FREE
 from zkv.core.node.entries import is_tombstone
-from zkv.core.node.node import Node
 from zkv.errors import UsageError, ZkvError
 from zkv.runtime.wal import compaction, extent_file, maintenance, node_directory, writer
-from zkv.runtime.wal.maintenance import Maintenance
 from zkv.runtime.wal.segments import read_extent, segment_files
 from zkv.runtime.wal.writer import WalWriter
-
-
-class WalNode:
-    """A node's core with a real WAL of small segments."""
-
-    def __init__(self, path, durability="process"):
-        self.path, self.bench, self.values, self.steps = path, Bench(s="P", t="P"), {}, 0
-        self.core = self.bench.node("P")
-        enable_wal(self.core)
-        self.wal = WalWriter(path, durability=durability)
-        self.wal.begin(self.core.wal.segment_header())
-        self.maintenance = Maintenance(self.wal, self.core.wal)
-
-    def step(self):
-        self.steps += 1
-        self.maintenance.append_step(lambda: None)
-        apply_event(self.core, self.maintenance.report(1000.0 * self.steps))
-        self.maintenance.step(1000.0 * self.steps)
-        return self.core.state.wal.disk.trouble
-
-    def write(self, count, keys=1000):
-        for _ in range(count):
-            self.bench.put("P", [f"key{self.steps % keys}"], [f"{self.steps} " * 20], watermark=self.steps)
-            self.step()
-
-    def entries(self):
-        return [dict(table) for table in self.core.state.storage.store.tables]
 
 
 @pytest.fixture
@@ -67,40 +36,10 @@ def start(tmp_path, monkeypatch):
         node.wal.close()
 
 
-def stopped(node):
-    node.wal.close()
-    return node.path
-
-
-def killed(node):
-    """Return the directory as it is while the node runs: synced, but not closed."""
-    (stopped(node) / "extent").write_bytes(read_extent(node.path)._replace(is_closed=False).packed())
-    return node.path
-
-
-def unpack(backup, path, keeps_inode):
-    shutil.copytree(backup, path, dirs_exist_ok=True)
-    if not keeps_inode:
-        node_directory.adopt_copy(path)
-
-
-def contents(path):
-    return {file.name: file.read_bytes() for file in path.glob("0*")}
-
-
-def replayed(path):
-    """Open and replay a directory as a starting node does, and return its entries."""
-    with closing(WalWriter(path)) as wal:
-        node = Node("P", 2**40, "tcp://P:2", disk=True)
-        node.wal.recover(
-            wal.records(),
-            0.0,
-            newest=wal.newest_header(),
-            whole=wal.previous.is_intact,
-            is_incomplete=wal.is_incomplete,
-        )
-        wal.begin(node.wal.segment_header())
-    return node.state.storage.store.tables
+@pytest.fixture
+def no_compaction(monkeypatch):
+    """Keep every segment needed."""
+    monkeypatch.setattr(compaction, "SIZE_RATIO", 100.0)
 
 
 def copy_files(source, target, names):
@@ -116,16 +55,6 @@ def overwrite(file, offset, content):
         stream.write(content)
 
 
-def command(which, path):
-    result = CliRunner().invoke(which, [str(path), "--json"], catch_exceptions=False)
-    return result.exit_code, json.loads(result.stdout or "null")
-
-
-def format_2(path):
-    path.mkdir()
-    (path / "format").write_text("zkv node log 2\n")
-
-
 def suffixes(path):
     return {file.suffix for file in path.glob("0*")}
 
@@ -138,28 +67,14 @@ def test_empty_directory_starts_in_format_3(start) -> None:
     assert (node_directory.inspect(node.path).format, suffixes(node.path)) == (3, {".wal"})
 
 
-def test_format_2_is_written_until_upgrade_format_is_called(start, tmp_path) -> None:
-    format_2(tmp_path / "node")
+def test_format_file_has_the_line_that_the_last_release_reads_also_after_a_rewrite(start) -> None:
     node = start()
-    node.write(60)
-    assert (node_directory.inspect(node.path).format, suffixes(node.path)) == (2, {".log"})
-    assert not any(b"\xc1\x01" + bytes(7) in file.read_bytes() for file in node.path.glob("*.log"))
-    node.wal.upgrade_format()
-    node.write(60)
-    assert (node_directory.inspect(node.path).format, suffixes(node.path), node.step()) == (3, {".wal"}, "")
-    assert replayed(stopped(node)) == node.entries()
-
-
-@pytest.mark.parametrize("renamed", [0, 1])
-def test_interrupted_migration_is_finished_by_the_next_start(start, tmp_path, renamed) -> None:
-    format_2(tmp_path / "node")
-    node = start()
-    node.write(60)
-    (stopped(node) / "format").write_text("zkv node log 3\n")
-    for file in sorted(node.path.glob("*.log"))[:renamed]:
-        file.rename(file.with_suffix(".wal"))
-    assert replayed(node.path) == node.entries()
-    assert suffixes(node.path) == {".wal"}
+    file = node.path / "format"
+    assert file.read_text() == "zkv 0.6 node log 3\n"
+    file.unlink()
+    eventually(lambda: node.step() == "failed", "it is noticed")
+    eventually(lambda: not node.step(), "it is rewritten")
+    assert file.read_text() == "zkv 0.6 node log 3\n"
 
 
 def test_newer_format_is_refused_by_name(start) -> None:
@@ -174,32 +89,8 @@ def test_newer_format_is_refused_by_name(start) -> None:
 # --- copies
 
 
-@pytest.mark.parametrize("keeps_inode", [False, True])
-def test_format_2_backup_unpacked_over_format_3_sets_the_wal_files_aside(start, tmp_path, keeps_inode) -> None:
-    format_2(tmp_path / "node")
-    node = start()
-    node.write(60)
-    backup = shutil.copytree(stopped(node), tmp_path / "backup")
-    later = start()
-    later.wal.upgrade_format()
-    stale = contents(stopped(later))
-    unpack(backup, node.path, keeps_inode)
-    assert replayed(node.path) == node.entries()
-    assert (suffixes(node.path), contents(node.path / "damaged1")) == ({".log"}, stale)
-
-
-def test_format_3_backup_unpacked_over_format_2_sets_the_log_files_aside(start, tmp_path) -> None:
-    format_2(tmp_path / "node")
-    other, node = start(), start("backup")
-    other.write(100)
-    node.write(30)
-    stale = contents(stopped(other))
-    unpack(stopped(node), other.path, keeps_inode=False)
-    assert replayed(other.path) == node.entries()
-    assert (suffixes(other.path), contents(other.path / "damaged1")) == ({".wal"}, stale)
-
-
 @pytest.mark.parametrize(("is_hot", "keeps_inode"), [(False, False), (False, True), (True, True)])
+@pytest.mark.usefixtures("no_compaction")
 def test_earlier_backup_unpacked_over_later_wal_sets_later_segments_aside(start, tmp_path, is_hot, keeps_inode) -> None:
     node = start()
     node.write(3)
@@ -301,8 +192,8 @@ DAMAGES = {
 @pytest.mark.extended
 @pytest.mark.parametrize("is_copy", [False, True])
 @pytest.mark.parametrize("damage", DAMAGES)
-def test_gap_is_reported_and_recover_keeps_all_readable_entries(start, tmp_path, monkeypatch, damage, is_copy) -> None:
-    monkeypatch.setattr(compaction, "SIZE_RATIO", 100.0)  # every segment stays needed
+@pytest.mark.usefixtures("no_compaction")
+def test_gap_is_reported_and_recover_keeps_all_readable_entries(start, tmp_path, damage, is_copy) -> None:
     node = start()
     node.write(130)
     path = shutil.copytree(stopped(node), tmp_path / "copy") if is_copy else stopped(node)
@@ -359,6 +250,7 @@ LOSSES = {
 
 
 @pytest.mark.parametrize("loss", LOSSES)
+@pytest.mark.usefixtures("no_compaction")
 def test_idle_node_notices_lost_files_and_rewrites_its_wal(start, loss) -> None:
     node = start()
     node.write(70)
@@ -463,6 +355,7 @@ def test_failed_wal_on_a_short_disk_is_repaired_without_a_second_copy(start, mon
     assert (replayed(node.path), sum(map(len, expected))) == (expected, 200)
 
 
+@pytest.mark.usefixtures("no_compaction")
 def test_lost_segment_on_a_short_disk_is_replaced_from_memory(start, monkeypatch) -> None:
     node = start()
     node.write(70)

@@ -195,7 +195,7 @@ def test_copied_directory_is_detected(tmp_path: Path) -> None:
     assert (original.is_copy, original.previous.is_intact) == (False, True)
     copy.close()
     original.close()
-    (tmp_path / "two" / "lock").unlink()  # as earlier releases advised
+    (tmp_path / "two" / "lock").unlink()
     mine = WalWriter(tmp_path / "two")
     assert not mine.is_copy
     mine.close()
