@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.compat.releases import RELEASES, is_available, source_of
+from tests.compat.releases import LAST, is_available, source_of
 from tests.process.launcher.test_restart import files_in
 from tests.process.support import STEADY, WAIT_S, as_flags, command, environment, succeed
 from zkv import Client, LocalCluster
@@ -168,11 +168,20 @@ def test_unreadable_record_is_refused_until_the_directory_is_given(run_dir, disk
     assert_resumes(run_dir, disk / "secret", f"--data-dir={disk}")
 
 
-@pytest.mark.parametrize("release", [RELEASES[2], *RELEASES[5:]])
-def test_data_directory_that_a_release_has_recorded_is_resumed(release, run_dir, tmp_path):
-    if not is_available(release):
-        pytest.skip("needs git history and click 8.4")
-    secret, old = tmp_path / "disk/secret", str(source_of(release))
+@pytest.mark.skipif(not is_available(LAST), reason="needs git history and click 8.4")
+def test_data_directory_that_the_last_release_has_recorded_is_resumed_and_stays_readable_for_it(run_dir, tmp_path):
+    secret, old = tmp_path / "disk/secret", str(source_of(LAST))
     with started(run_dir, "--data-dir=disk", "--secure", secret=secret, cwd=tmp_path, PYTHONPATH=old) as kv:
         kv.put("color", "green")
+    with started(run_dir, secret=secret) as kv:
+        kv.put("size", 7)
+    with started(run_dir, secret=secret, PYTHONPATH=old) as kv:
+        assert kv.mget(["color", "size"]) == ["green", 7]
+
+
+def test_data_directory_in_a_record_without_further_fields_is_resumed(run_dir, tmp_path):
+    secret = tmp_path / "disk/secret"
+    with started(run_dir, f"--data-dir={tmp_path / 'disk'}", "--secure", secret=secret) as kv:
+        kv.put("color", "green")
+    (run_dir / "last-start.json").write_text(json.dumps({"data_dir": str(tmp_path / "disk")}))
     assert_resumes(run_dir, secret)

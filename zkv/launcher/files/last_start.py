@@ -1,8 +1,7 @@
 """Records in the run directory where its last local cluster is, so that `zkv start` without --data-dir resumes it.
 
 The fields of `last-start.json` are those of `LastStart`. A field that has its default is omitted, so a run directory
-whose data is in `data/` names no path, and can be moved or copied. Releases before 0.6 wrote only "data_dir", which was
-null for a cluster in memory. Release 0.6 did not write "used_default".
+whose data is in `data/` names no path, and can be moved or copied.
 """
 
 from __future__ import annotations
@@ -21,6 +20,7 @@ from zkv.launcher.files.datadir import previous_cluster, run_dir_of, security_of
 from zkv.launcher.files.disk_writer import Content
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.spec import ClusterSpec
+from zkv.migrations.run_directories import current_last_start
 from zkv.runtime.files.format_version import check_version
 
 _VERSION: Final = 1
@@ -49,7 +49,7 @@ class LastStart(NamedTuple):
 
 
 def read_last_start(run_dir: RunDir) -> LastStart:
-    """Return the record of a run directory. Raises SettingError if it is unreadable, or from a newer release."""
+    """Return the record of a run directory. Raises SettingError if it is unreadable, or has a newer version."""
     file = run_dir.last_start_file
     if not os.path.exists(file):
         return LastStart()
@@ -58,11 +58,10 @@ def read_last_start(run_dir: RunDir) -> LastStart:
         stored = json.loads(file.read_bytes())
     if isinstance(stored, dict):
         check_version(stored, _VERSION, file)
-        if stored.get("data_dir", "") is None:
-            return LastStart(in_memory=True)
+        stored = current_last_start(stored)
         last = LastStart(**{name: stored[name] for name in LastStart._fields if name in stored})
         if all(type(value) is type(default) for value, default in zip(last, LastStart(), strict=True)):
-            return last if last.data_dir or last.in_memory else last._replace(used_default=True)
+            return last
     raise SettingError(
         f"cannot read {file}, which records where the data of the last cluster is: give that directory with --data-dir "
         f"(the default is {run_dir.data})"

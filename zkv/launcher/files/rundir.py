@@ -29,6 +29,7 @@ from typing import Any
 from zkv.errors import LaunchError, SettingError
 from zkv.launcher.files.dir_lock import DirectoryLock
 from zkv.launcher.processes import works_in
+from zkv.migrations.run_directories import hide_logged_tokens
 from zkv.runtime.client.discovery import CLUSTER_FILE, CONTROL_SOCKET, default_run_dir
 from zkv.runtime.clock import now_ms
 from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, write_atomically
@@ -92,7 +93,7 @@ class RunDir:
         Raises LaunchError if a cluster is running here, or if the directory is not empty and not a run directory.
         """
         try:
-            self.read()  # raises for the file of a newer release
+            self.read()  # raises for a file of a newer version
             if self.path.is_dir() and not self._is_usable():
                 raise LaunchError(
                     f"{self} is not empty and is not a zkv run directory: choose another with --run-dir", exit_status=2
@@ -121,11 +122,8 @@ class RunDir:
         return f"cannot use {self} as the run directory ({error.strerror}): choose another with --run-dir"
 
     def hide_old_tokens(self) -> None:
-        """Let only the owner read the logs of the web page that have its token, which releases before 0.4 logged."""
-        for log in self.path.glob("web.log*"):
-            with contextlib.suppress(OSError), log.open("rb") as lines:
-                if any(b"?token=" in line for line in lines):
-                    log.chmod(0o600)
+        """Let only the owner read the logs of the web page that have its token."""
+        hide_logged_tokens(self.path)
 
     def _is_usable(self) -> bool:
         """Return whether the directory is empty or a run directory. A backup of one may lack the lock file."""
@@ -154,7 +152,7 @@ class RunDir:
     def read(self) -> dict[str, Any]:
         """Return the content of `cluster.json`; an empty dict if there is none, or it was copied from elsewhere.
 
-        Raises LaunchError if a newer release has written it.
+        Raises LaunchError if the file has a newer version.
         """
         cluster = self.read_any()
         return {} if is_copied_cluster(cluster, self.path) else cluster

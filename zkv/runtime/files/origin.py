@@ -10,6 +10,8 @@ import socket
 from collections.abc import Mapping
 from typing import Any
 
+from zkv.migrations.run_directories import is_copied_without_origin
+
 
 def origin_of(directory: str | os.PathLike[str]) -> dict[str, Any]:
     """Return the record that identifies the directory. Raises OSError."""
@@ -36,8 +38,6 @@ def is_copied(origin: object, directory: str | os.PathLike[str]) -> bool:
 
 def is_copied_cluster(cluster: Mapping[str, Any], run_dir: str | os.PathLike[str]) -> bool:
     """Return whether the content of a `cluster.json` describes the cluster of another run directory."""
-    if "origin" in cluster or not cluster.get("on"):
-        return is_copied(cluster.get("origin"), run_dir)
-    # Release 0.1 recorded no origin, but the `data_dir` of a remote cluster is inside its run directory.
-    original = os.path.dirname(str(cluster.get("data_dir")))
-    return os.path.isdir(original) and os.path.isdir(run_dir) and not os.path.samefile(original, run_dir)
+    if "origin" in cluster:
+        return is_copied(cluster["origin"], run_dir)
+    return is_copied_without_origin(cluster, run_dir)

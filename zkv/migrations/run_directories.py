@@ -1,0 +1,44 @@
+"""Read and repair the files that releases before 0.7 have left in a run directory.
+
+`last-start.json` and `cluster.json` are converted as they are read, because every successful start replaces them.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from pathlib import Path  # `zkv-client` imports this module, and pathlib is slow to import
+
+
+def current_last_start(stored: dict[str, Any]) -> dict[str, Any]:
+    """Return the content of a `last-start.json` in the current form."""
+    # Releases before 0.6 wrote only "data_dir", which was null for a cluster in memory.
+    if stored.get("data_dir", "") is None:
+        return {"in_memory": True}
+    # Release 0.6 did not write "used_default".
+    if not stored.get("data_dir") and not stored.get("in_memory"):
+        return stored | {"used_default": True}
+    return stored
+
+
+def is_copied_without_origin(cluster: Mapping[str, Any], run_dir: str | os.PathLike[str]) -> bool:
+    """Return whether a `cluster.json` of release 0.1, which has no "origin", comes from another run directory.
+
+    That is known only for a remote cluster, whose "data_dir" is inside its run directory.
+    """
+    if not cluster.get("on"):
+        return False
+    original = os.path.dirname(str(cluster.get("data_dir")))
+    return os.path.isdir(original) and os.path.isdir(run_dir) and not os.path.samefile(original, run_dir)
+
+
+def hide_logged_tokens(run_dir: Path) -> None:
+    """Let only the owner read the logs of the web page that have its token, which releases before 0.4 logged."""
+    for log in run_dir.glob("web.log*"):
+        with suppress(OSError), log.open("rb") as lines:
+            if any(b"?token=" in line for line in lines):
+                log.chmod(0o600)
