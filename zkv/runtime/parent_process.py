@@ -6,8 +6,8 @@ and managers call `parent_is_gone` periodically, and exit when it returns True.
 A launcher that stops the whole cluster sends its nodes SIGINT, after which they hand nothing over. They have process
 groups of their own, so a terminal never sends them that signal.
 
-Launchers search the logs of nodes for the phrases below, possibly across releases, so their wording must not change.
-The logger `zkv.lifecycle` writes them at every log level.
+Launchers search the logs of nodes for the phrases below. A launcher keeps running while its nodes are upgraded, so
+their wording must not change. The logger `zkv.lifecycle` writes them at every log level.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from zkv.runtime.randomness import SYSTEM_RANDOM
 PARENT_PID_ENV: Final = "ZKV_PARENT_PID"
 """The launcher's process id. It is set only in the environment of a launcher's children."""
 LOG_FILE_ENV: Final = "_ZKV_LOG_FILE"
-"""The name of a child's log in its working directory. An older release would warn of a name that starts with ZKV_."""
+"""The name of a child's log in its working directory. It is not a setting, so it does not start with ZKV_."""
 
 WITHOUT_DATA: Final = "this node starts without data"
 """Marks the lines of a node's log that the launcher shows to its user."""

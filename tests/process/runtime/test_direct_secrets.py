@@ -1,7 +1,6 @@
 """What only the direct connections of a cluster with a secret do. test_direct.py covers the rest for both kinds."""
 
 import importlib.util
-import json
 import shutil
 import subprocess
 import sys
@@ -10,14 +9,10 @@ from pathlib import Path
 import pytest
 
 import zkv
-from tests.compat import releases
-from tests.compat.test_upgrade import launch
-from tests.process.support import STEADY, WAIT_S, as_flags, environment, eventually, own_listeners, succeed
-from tests.support.direct import ask, exchange, greeted, hello, is_admitted, offer_of
-from zkv.core.protocol.messages import HelloAck, read
-from zkv.core.transport.direct import DIRECT_HELLO
+from tests.process.support import STEADY, WAIT_S, environment, eventually, own_listeners, succeed
+from tests.support.direct import exchange, greeted, hello, is_admitted, offer_of
 from zkv.runtime.transport.direct_links import WORTHWHILE_TLS_FRAMES
-from zkv.runtime.transport.secret import CLIENT, Secret, read_secrets, write_secrets
+from zkv.runtime.transport.secret import CLIENT, read_secrets
 
 pytestmark = [pytest.mark.process, pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs /proc")]
 
@@ -110,30 +105,3 @@ def test_green_threads_use_it(cluster, library, patch):
         pytest.skip(f"{library} is not installed")
     for first in ("", "import zkv.client.sync_client, zkv.runtime.transport.tls\n"):
         run_program(cluster, first + patch + PROGRAM + GO_DIRECT)
-
-
-@pytest.mark.skipif(not releases.is_available("e55a988b"), reason="needs git history and click 8.4")
-def test_peer_that_knows_no_tls_works_and_is_offered_no_port(cluster):
-    run_program(cluster, PROGRAM, PYTHONPATH=str(releases.source_of("e55a988b")))
-    keys = read_secrets(cluster.secret)[0].connector_keys(CLIENT)
-    assert read(HelloAck, ask(cluster.status()["nodes"][0]["endpoint"], DIRECT_HELLO, keys)).echo == DIRECT_HELLO
-
-
-@pytest.mark.skipif(not releases.is_available("e55a988b"), reason="needs git history and click 8.4")
-def test_client_stays_on_curve_with_nodes_that_know_no_tls(tmp_path):
-    old, secret, run_dir = releases.source_of("e55a988b"), tmp_path / "secret", f"--run-dir={tmp_path / 'run'}"
-    write_secrets(str(secret), [Secret.new()], replace=False)
-    options = "--nodes=1", "--rep=1", "--shards=4", "--port=0", f"--secret={secret}", *as_flags(STEADY)
-    launch(old, "start", "--detach", *options, run_dir)
-    try:
-        manager = json.loads(launch(old, "status", "--json", run_dir))["manager"]["endpoint"]
-        with zkv.Client(manager, WAIT_S, secret=secret) as kv:
-            assert [kv.incr("key") for _ in range(CALLS)] == list(range(1, CALLS + 1))
-            for number in range(3):  # these nodes would refuse a PREPARE that names the previous transaction
-                kv.transact(lambda tx, value: [tx.put(key, value) for key in "abcdefgh"], number)
-            assert kv.mget(list("abcdefgh")) == [2] * 8
-            direct = kv._connection.links.direct
-            assert [attempts.due_ms > 0 for attempts in direct._attempts.values()] == [True], "it has asked for a port"
-            assert not direct.by_fd
-    finally:
-        launch(old, "stop", "--yes", run_dir)

@@ -30,7 +30,7 @@ def check_items(cluster):
         assert kv.mget(list(ITEMS)) == list(ITEMS.values())
 
 
-@pytest.mark.parametrize("is_signed", [True, False], ids=["signed", "as left by 0.5"])
+@pytest.mark.parametrize("is_signed", [True, False], ids=["signed", "with the lock of the original"])
 def test_moved_node_that_was_in_sync_has_the_data_after_a_restart(servers, tmp_path, is_signed):  # noqa: F811
     servers.stop("a")
     move(tmp_path / "a")

@@ -55,7 +55,7 @@ def test_rule_73_kill_at_any_step_leaves_one_whole_cluster(tmp_path):
         prepare(data_dir := tmp_path / str(last_step))
         is_complete = switch_until(last_step, data_dir)
         if len(clusters_in(data_dir)) > 1:
-            with pytest.raises(SettingError):  # as in the releases that know nothing of a switch
+            with pytest.raises(SettingError):
                 previous_cluster(str(data_dir))
         switch.recover(data_dir)
         assert clusters_in(data_dir) in ({"old"}, {"new"})
@@ -67,6 +67,15 @@ def test_rule_73_kill_at_any_step_leaves_one_whole_cluster(tmp_path):
     assert outcomes == sorted(outcomes, reverse=True)
     assert set(outcomes) == {"old", "new"}
     assert "old" in clusters_in(data_dir / switch.REPLACED_DIR)
+
+
+def test_switch_that_has_begun_is_completed_even_without_its_marker(tmp_path):
+    prepare(tmp_path)
+    switch.decide(tmp_path)
+    (tmp_path / "manager").rename(tmp_path / switch.REPLACED_DIR / "manager")
+    (tmp_path / "plan.json").unlink()
+    switch.recover(tmp_path)
+    assert clusters_in(tmp_path) == {"new"}
 
 
 def test_second_start_does_not_abandon_a_running_change(tmp_path):

@@ -254,7 +254,7 @@ def _note_changed_namespace(given: Options, last: Mapping[str, Any], result: Res
 def _export_placement(data_dir: Path) -> str | None:
     """Write the placement in the manager's state to a file, and return its path; None if there is no placement.
 
-    This is for data whose `plan.json` is lost, or is from release 0.1, which did not record --shard-map.
+    This is for data whose `plan.json` is lost, or does not record the launcher's options.
     """
     from zkv.core.manager.state.pages import DamagedState, StatePages
     from zkv.runtime.manager.stores.sqlite import FILE_NAME, Sqlite

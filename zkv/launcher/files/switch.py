@@ -5,7 +5,7 @@
 
 The data directory itself cannot be renamed, because it may be a mount point or hold other files. One rename therefore
 decides the switch: it replaces `plan.json` by a marker. The next start then moves the remaining directories, and
-the new `plan.json` last. The marker has a version that earlier releases refuse, so none of them starts on a mixture.
+the new `plan.json` last. The marker has a version that no reader of plans accepts, so nothing starts on a mixture.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def is_decided(data_dir: Path) -> bool:
     """Return whether a switch has been decided, and is not complete. Raises OSError."""
     if not (data_dir / NEW_DIR / SPEC_FILE).exists():
         return False
-    has_begun = any(data_dir.glob(f"{REPLACED_DIR}/*"))  # release 0.1 overwrites the marker before it refuses to start
+    has_begun = any(data_dir.glob(f"{REPLACED_DIR}/*"))  # this holds even if the marker has been lost
     return has_begun or (data_dir / SPEC_FILE).read_bytes() == _MARKER
 
 

@@ -9,7 +9,7 @@ from zkv.errors import SettingError
 
 
 def check_version(record: Mapping[str, Any], supported: int, file: object, key: str = "version") -> None:
-    """Raise SettingError unless this release can read the record. A record without a version has version 1.
+    """Raise SettingError unless the record has a readable version. A record without a version has version 1.
 
     `supported` is the newest readable version, `key` is the field that holds the version, and `file` names the file in
     the error message.

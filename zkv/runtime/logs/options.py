@@ -30,7 +30,7 @@ class LogOptions:
         return self.format == "json"
 
     def environment(self) -> dict[str, str]:
-        """Return the variables for a child process. An older release ignores them, whereas it would refuse flags."""
+        """Return the variables for a child process."""
         return {LEVEL_ENV: self.level, FORMAT_ENV: self.format}
 
 

@@ -43,7 +43,7 @@ def report_blocked(config: NodeConfig, boot: int, duration_ms: int) -> None:
     """Tell the manager that the disk blocks the node's event loop. Call this in another thread.
 
     The report has a connection of its own, because a frame of the member would show the manager that the node works.
-    Errors are ignored: the manager may be down or of an earlier release, and the log has the same information.
+    Errors are ignored: the manager may be down, and the log has the same information.
     """
     if duration_ms >= stalls.STALL_MS:
         from zkv.runtime.client.admin_link import AdminLink

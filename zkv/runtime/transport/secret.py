@@ -5,7 +5,7 @@ members listen, and one connecting key pair for each role. A client's file holds
 key pair of its own role, so a client can neither connect as a member nor impersonate a listening member.
 
 A user's key pair is derived in the same way, from its name and id. Its file is a client's file with the further line
-`# zkv user NAME`, which earlier releases skip.
+`# zkv user NAME`.
 
 The same content can be given as a `SecretText`. Its form in one line is `zkv1.ROLE.NUMBER.HEX[.NUMBER.HEX][.USER]`.
 

@@ -19,7 +19,7 @@ from zkv.core.protocol.messages import CopyReport, Session
 
 STALE: Final = "stale_copies"
 SEALED: Final = "sealed"
-"""Entries in `NodeStarted.settings`. Releases before 0.5 ignore them."""
+"""Entries in `NodeStarted.settings`."""
 
 
 class Portion(NamedTuple):

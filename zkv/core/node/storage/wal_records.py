@@ -34,13 +34,12 @@ from zkv.core.protocol.wire import Malformed
 RESTORED: Final = "restored"
 """An entry in `NodeStarted.settings`: the data of the earlier boots comes from a backup.
 
-Its value is a `DiskAge`. Releases before 0.5 write True.
+Its value is a `DiskAge`, or True if the age was not recorded.
 """
 COPIED: Final = "copied"
 """An entry in `NodeStarted.settings`: some of the earlier boots ran on a directory of which this one is a copy.
 
 Its value is a pair: the ids of those boots, and the `DiskAge` of their data, or None if the store has none of it left.
-Releases before 0.6 ignore it.
 """
 
 
@@ -50,8 +49,8 @@ class NodeStarted(NamedTuple):
     boot: Number
     cluster: Number
     settings: dict[str, Any]
-    """The settings of the cluster, with further entries for the features in use, the policies, the stale copies,
-    `RESTORED` and `COPIED`."""
+    """The settings of the cluster, with further entries such as the policies, the stale copies, `RESTORED` and
+    `COPIED`."""
     formers: Numbers
     """The boot ids of the earlier boots whose data it holds."""
 
@@ -75,7 +74,7 @@ class ShardsCleared(NamedTuple):
 
 
 class ShardsKept(NamedTuple):
-    """Like `ShardsCleared`, except that the entries have stayed (`kept_entries`). It needs the feature `catch-up`."""
+    """Like `ShardsCleared`, except that the entries have stayed (`kept_entries`)."""
 
     shards: U64s
 
