@@ -342,7 +342,7 @@ def _submit_collection_calls(cluster: FuzzedCluster, client: ClientProcess) -> N
         ["sorted.remove_page", b"", END, 1, None, False],
         ["queue.put", [[b"id", 1, 0, 0, 0, False]]],
         ["queue.take", 1, 100, 3],
-        ["queue.jobs", 2, b"T", 5],
+        ["queue.jobs_with_causes", 2, b"T", 5],
     ):
         key, value = verb_call[0].partition(".")[0], wire.pack(verb_call)
         evaluated = wire.pack([(operations.COLLECTION, value, 0)])

@@ -20,14 +20,15 @@ SENT_ONLY_BY_0_7: Final = {
     "queue.dead": "the verb",
     "queue.get": "the verb",
     "queue.take": "the verb",
+    "a scan for the jobs of zkv 0.1": "`old_job_scans`, and `Store.old_jobs`",
 }
-"""Request -> what serves it. A client of zkv 0.7 may send these until a WELCOME has told it the features of the
-cluster. The next release can retire them.
+"""Request -> what serves it. The next release can delete that. A client of zkv 0.7 may send the first two before a
+WELCOME has told it the features of the cluster, and chooses most verbs without causes for the same reason.
 """
 
 _WITH_VERSIONS: Final = 1 << 44
-"""Added to the mode of a scan by a flush of zkv 0.6. This bit must get no other meaning."""
-_DUMP_BITS: Final = wire.FOR_DUMP | ((1 << wire.SCAN_MODE_BITS) - 1)
+"""Added to SCAN_KEYS by a flush of zkv 0.6. This bit must get no other meaning."""
+_MODE_MASK: Final = (1 << wire.SCAN_MODE_BITS) - 1
 
 
 def refuse_if_retired(
@@ -35,13 +36,13 @@ def refuse_if_retired(
 ) -> None:
     """Raise `Malformed` if a request has a retired form. The columns need not have been validated."""
     if ack == wire.WATCH_IDLE_POLL:  # zkv 0.1 and 0.2
-        raise Malformed(retired.refusal("watch"))
+        raise Malformed(retired.refusal("watch keys"))
     if isinstance(op, int) and op in retired.OPERATIONS:
         raise Malformed(retired.refusal(retired.OPERATIONS[op]))
     if op == operations.BARRIER and values is None:  # the dumps of zkv 0.2 to 0.4 name no round
-        raise Malformed(retired.refusal("dump"))
+        raise Malformed(retired.refusal("dump keys"))
     if op == operations.SURVEY and any(mode & _WITH_VERSIONS for mode in operands or ()):
-        raise Malformed(retired.refusal("flush"))
+        raise Malformed(retired.refusal("flush keys"))
     if op == operations.SCAN:
         for prefix, scan_id in zip(keys, values or (), strict=False):
             if type(scan_id) is int and scan_id >= 0:
@@ -49,8 +50,9 @@ def refuse_if_retired(
 
 
 def _refuse_retired_scan(prefix: Any, scan_id: int) -> None:
-    if scan_id & _WITH_VERSIONS:
-        raise Malformed(retired.refusal("flush"))
+    mode = scan_id & _MODE_MASK
+    if mode == wire.SCAN_KEYS and scan_id & _WITH_VERSIONS:
+        raise Malformed(retired.refusal("flush keys"))
     # A dump of zkv 0.1 knows neither tuple keys nor collections, and could save half of a transaction.
-    if not prefix and scan_id & _DUMP_BITS == wire.SCAN_FROZEN:
-        raise Malformed(retired.refusal("dump"))
+    if mode == wire.SCAN_FROZEN and not prefix and not scan_id & wire.FOR_DUMP:
+        raise Malformed(retired.refusal("dump keys"))

@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from typing import Final
 
-OPERATIONS: Final = {52: "flush"}
+OPERATIONS: Final = {52: "flush keys"}
 """Number -> what the client was doing. 52 was POSITION, with which a flush of zkv 0.6 begins."""
 VERBS: Final = frozenset(("queue.jobs", "queue.page"))
 """These listed jobs without the causes of their failures. An export of zkv 0.2 also takes a set for a queue."""
 
 
-def refusal(request: str) -> str:
+def refusal(action: str) -> str:
     """Return the text of the refusal. Clients of all releases show it if its code is `wire.BAD_REQUEST`."""
-    return f"the cluster no longer serves the {request} of this client: upgrade the client to zkv 0.7 or later"
+    return f"this client is too old to {action} in this cluster: upgrade the client to zkv 0.7 or later"
 
 
 MISROUTED_KEYS: Final = "invalid shard for a key of a namespace in braces: upgrade the client to zkv 0.7 or later"

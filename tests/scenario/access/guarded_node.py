@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 from tests.scenario.harness import Bench, S, T
 from tests.scenario.parts import CLUSTER, LOW, STATUS_NAMES
 from tests.scenario.requests.test_fast_path import snapshot
-from zkv.core import features, operations
+from zkv.core import operations
 from zkv.core.keys import INTERNAL_PREFIX, internal_key, pack_tuple
 from zkv.core.namespaces import prefix_of
 from zkv.core.node.entries import is_tombstone
@@ -106,8 +106,6 @@ class GuardedNode:
 
     def __init__(self, path="fast"):
         bench = Bench(s="P", t="P")
-        bench.features = features.SUPPORTED
-        bench.welcome("P")
         self.tokens = [bench.put("P", key, "first").version for key in (S, T)]
         """For each shard, the token of a watch that sees all further writes."""
         self.node, self.now_ms, self.path = bench.node("P"), bench.clock_ms("P"), path

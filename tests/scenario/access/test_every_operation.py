@@ -33,6 +33,7 @@ from zkv.core.namespaces import prefix_of
 from zkv.core.node.access import needs
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import PREFIX_OF, READS, VERBS
+from zkv.core.protocol.dump_rounds import DRAIN, Round
 from zkv.core.protocol.steps import Op, RangeRead, Read, range_digest
 from zkv.core.protocol.usage import NodeUsage
 from zkv.core.protocol.waits import ITEM, KEY, PREFIX
@@ -127,7 +128,7 @@ def other_cases(world, namespace, form):
         *(Order(op, [key]) for op in (*sorted(ops.REPLICA_READS), ops.AWAIT)),
         *(Order(op, [key], None, [0]) for op in ops.CACHED_READS),
         Order(ops.GET, [key, row]),
-        *(Order(op, [key], None, [0], [0]) for op in (ops.SIZE, ops.ROOM, ops.SPACE, ops.POSITION)),
+        *(Order(op, [key], None, [0], [0]) for op in (ops.SIZE, ops.ROOM, ops.SPACE)),
         *(Order(op, [key], None, [7], [0]) for op in (ops.BEGIN_FLUSH, ops.END_FLUSH)),
         Order(ops.RANGE, [partition], [END], [20]),
         *(Order(ops.SCAN, [prefix], [mode], [0], [0]) for mode in range(1 << wire.SCAN_MODE_BITS)),
@@ -135,7 +136,8 @@ def other_cases(world, namespace, form):
         Order(ops.SURVEY, [prefix], [wire.pack_u16([0, 1])], [wire.SCAN_ENTRIES], [0]),
         Order(ops.WATCH, [prefix], None, world.tokens[:1], [0]),
         *(world.poll(interest) for interest in ([ITEM, key], [KEY, key, 0, None], [PREFIX, prefix, *tokens])),
-        *(Order(op, [whole], None, [1], [0]) for op in (ops.BARRIER, ops.RELEASE)),
+        Order(ops.BARRIER, [whole], [Round(1, DRAIN).packed()], [1], [0]),
+        Order(ops.RELEASE, [whole], None, [1], [0]),
     ]
     yield from (Case(ops.label_of(order.op), order, False) for order in reads)
     instalment = wire.pack([0, 0, [wire.pack(["deque.push", [VALUE], False, None])], True, False])

@@ -31,6 +31,7 @@ from zkv.core.node.serving.scan import PAGE_KEYS
 from zkv.core.protocol import wire
 from zkv.core.protocol.access import CLIENT_TO_NODE
 from zkv.core.protocol.addresses import UserRoute
+from zkv.core.protocol.dump_rounds import DRAIN, Round
 from zkv.core.protocol.messages import Admin, Hello, Page, StatusPull, encode
 from zkv.core.protocol.steps import Op, RangeRead
 from zkv.core.protocol.waits import KEY, PREFIX
@@ -164,7 +165,7 @@ def test_rule_56_subscription_draft_and_dump_of_another_user_are_out_of_reach():
     draft = Order(ops.DRAFT, [key], [wire.pack([b"T", 0, [(PUSH.op, PUSH.value, 0), (ops.EXISTS, None, 0)]])])
     next_call = Order(ops.DRAFT, [key], [wire.pack([b"T", 1, [(POP.op, POP.value, 0)]])])
     world.ask("owner", draft)
-    world.ask(MEMBER, Order(ops.BARRIER, [""], None, [5000], [0]))
+    world.ask(MEMBER, Order(ops.BARRIER, [""], [Round(1, DRAIN).packed()], [5000], [0]))
     for client in ids_of(world, "owner"):
         second = wire.pack([*wire.unpack(first.values[0])[:2], 2, 5000, [], []])
         assert world.ask("neighbour", first._replace(values=[second]), client=client).status == "GONE"

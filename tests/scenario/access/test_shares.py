@@ -16,6 +16,7 @@ from zkv.core.node.storage import sessions
 from zkv.core.node.waits import subscriptions, watch
 from zkv.core.node.waits.interests import INTEREST_BYTES
 from zkv.core.protocol import wire
+from zkv.core.protocol.dump_rounds import HOLD, Round
 from zkv.core.protocol.steps import Op
 from zkv.core.protocol.waits import ITEM
 from zkv.core.shares import Shares
@@ -160,7 +161,8 @@ def test_user_gets_half_of_the_memory_for_deferred_requests(monkeypatch):
 def test_dumps_of_one_user_do_not_displace_that_of_another():
     world = GuardedNode()
     for client, user in enumerate(["neighbour", *["owner"] * 2 * MAX_DUMPS]):
-        world.ask(user, Order(ops.BARRIER, [prefix_of(NAMESPACES[user])], None, [1], [0]), client=CLIENT + client)
+        barrier = Order(ops.BARRIER, [prefix_of(NAMESPACES[user])], [Round(1, HOLD).packed()], [1], [0])
+        world.ask(user, barrier, client=CLIENT + client)
     assert world.users["neighbour"].id in {dump.user for dump in world.node.dispatcher.scans.dumps._dumps.values()}
 
 

@@ -20,19 +20,22 @@ from zkv.core.keys import TUPLE_PREFIX
 from zkv.core.namespaces import prefix_of
 from zkv.core.node.execution.dump_barrier import MAX_DUMPS, USER_BLOCK_MS, USER_PERIOD_MS
 from zkv.core.protocol import wire
-from zkv.core.protocol.dump_rounds import HOLD, Round
+from zkv.core.protocol.dump_rounds import CONFIRM, DRAIN, HOLD, Round
 from zkv.core.protocol.steps import Op
 from zkv.core.protocol.waits import ITEM, KEY, PREFIX
 
 KEY_S, ROW_S = key_in(0), key_in(0, form="tuple")
 PUT = Op(ops.PUT, KEY_S, "planted")
-BARRIER = Order(ops.BARRIER, [prefix_of("shop2")], None, [2**40], [0])
+
+
+def barrier(number, kind=DRAIN):
+    return Order(ops.BARRIER, [prefix_of("shop2")], [Round(number, kind).packed()], [2**40], [0])
 
 
 def test_rule_56_dumps_of_users_hold_up_transactions_only_briefly():
     world, blocked, pause_ms = GuardedNode(), [], 100
     for turn in range(int(2 * USER_PERIOD_MS / pause_ms)):
-        world.send(("reader", "visitor")[turn % 2], BARRIER, client=CLIENT + turn % 7)
+        world.send(("reader", "visitor")[turn % 2], barrier(turn), client=CLIENT + turn % 7)
         blocked.append(world.send("owner", step(ops.PREPARE, 0, [PUT])).status != "OK")
         world.send("owner", outcome(ops.ABORT, 0))
         assert world.send("owner", single(PUT)).status == "OK"
@@ -53,9 +56,9 @@ def test_rule_56_dump_of_a_user_holds_only_its_namespace_and_only_briefly(user, 
 
 def test_rule_56_dumps_of_users_do_not_displace_that_of_an_operator():
     world = GuardedNode()
-    world.ask(MEMBER, BARRIER)
+    world.ask(MEMBER, barrier(1))
     for client in range(2 * MAX_DUMPS):
-        world.ask("reader", BARRIER, client=CLIENT + client)
+        world.ask("reader", barrier(1, CONFIRM), client=CLIENT + client)
     world.advance(2 * USER_BLOCK_MS)
     assert world.ask("owner", step(ops.PREPARE, 0, [PUT])).status == "BUSY"
 

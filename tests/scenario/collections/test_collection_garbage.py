@@ -6,7 +6,6 @@ from tests.scenario.collection_calls import C, all_members, call, fill, members,
 from tests.scenario.replication.test_appending import Log, turn_on_overflow
 from tests.scenario.transaction_calls import Steps, cluster, live_nodes
 from tests.simulator.transactions.derived_state import check_derived_state
-from zkv.core import features
 from zkv.core.keys import is_member, pack_tuple
 from zkv.core.node.memory import garbage
 from zkv.core.node.node import Node
@@ -108,15 +107,11 @@ def test_collection_waits_for_a_backup_that_is_behind():
     assert not all_members(bench)
 
 
-@pytest.mark.parametrize("is_upgraded", [False, True])
-def test_rule_51_garbage_leaves_tombstones_only_beside_earlier_releases(is_upgraded):
+def test_rule_51_garbage_leaves_no_tombstones():
     bench = cluster()
-    assert features.STREAM_FLOORS in bench.node("P").state.used_features
-    if not is_upgraded:
-        bench.node("P").state.used_features -= {features.STREAM_FLOORS}
     interrupt_collection(bench)
     for node in map(bench.node, "PB"):
-        assert (sum(map(is_member, node.state.storage.store.view(0))) == len(members(node))) == is_upgraded
+        assert sum(map(is_member, node.state.storage.store.view(0))) == len(members(node))
 
 
 def test_rule_51_new_primary_continues_the_collection():
@@ -163,17 +158,14 @@ def test_rule_51_restarted_node_finds_the_remaining_garbage():
     assert restarted.state.storage.store.collections.garbage == {0: {min(members(restarted)): None}}
 
 
-@pytest.mark.parametrize("is_upgraded", [False, True])
-def test_members_are_named_one_by_one_only_beside_earlier_releases(is_upgraded):
+def test_log_does_not_name_the_collected_members_one_by_one():
     bench = cluster()
-    if not is_upgraded:
-        bench.node("P").state.used_features -= {features.MEMBER_RANGES}
     fill(bench, FIELDS)
     log = Log(bench, "B")
     bench.delete("P", C)
     bench.advance(COLLECTED_MS)
     assert not all_members(bench)
-    assert (log.write() < FIELDS) == is_upgraded
+    assert log.write() < FIELDS
     check_derived_state(bench.processes["B"])
 
 

@@ -12,7 +12,7 @@ from tests.scenario.memory.test_overflow import Disk
 from tests.scenario.replication.test_appending import Log
 from tests.scenario.transaction_calls import PARTITION, Steps, ask_range, cluster, put, read
 from tests.scenario.transactions.test_transaction_drafts import send_draft
-from zkv.core import features, operations
+from zkv.core import operations
 from zkv.core.keys import is_member, pack_element, split_member
 from zkv.core.node.execution import parts, staging
 from zkv.core.node.memory.memory_limit import WRITE_THRESHOLD
@@ -67,11 +67,11 @@ def test_rule_50_hash_that_exceeds_a_limit_is_converted_whole(limit):
     assert not all_members(bench)
 
 
-def test_only_hashes_that_are_created_with_the_feature_are_inline():
+def test_small_hash_that_is_stored_with_members_keeps_that_form(monkeypatch):
     bench = Bench(s="PB", t="PB")
-    fill(bench, 2)
-    bench.features = features.SUPPORTED
-    bench.welcome("P")
+    with monkeypatch.context() as patch:
+        patch.setattr(inline, "KINDS", ())
+        fill(bench, 2)
     update_all(bench, [C, S3], [(b"more", 1)])
     assert (is_inline(bench), is_inline(bench, S3), len(fields(bench))) == (False, True, 3)
 
@@ -210,7 +210,7 @@ READS = {
 
 @SIZES
 @pytest.mark.parametrize("how", READS)
-def test_rule_50_client_gets_the_header_that_earlier_releases_know(how, count):
+def test_rule_50_client_gets_the_header_without_its_members(how, count):
     bench = cluster()
     bench.put("P", S3, "x" * 20_000)
     for key in (C, PARTITION + pack_element(1)):
@@ -230,7 +230,7 @@ def test_value_with_the_mark_is_returned_unchanged():
 
 
 @SIZES
-def test_dump_lists_the_members_and_that_of_release_0_1_is_refused(count):
+def test_dump_lists_the_members_of_an_inline_hash(count):
     bench = cluster()
     fill(bench, count)
     page = Page(*bench.scan("P", mode=wire.SCAN_FROZEN | wire.FOR_DUMP).value)
@@ -239,8 +239,6 @@ def test_dump_lists_the_members_and_that_of_release_0_1_is_refused(count):
     found = {split_member(key): value for key, value in rows.items() if is_member(key)}
     assert found == {(generation, name): value for name, value in filled(count).items()}
     assert not inline.is_inline(rows[C])
-    assert Page(*bench.scan("P", mode=wire.SCAN_FROZEN).value) == Page([], next=0)
-    assert bench.scan("P", mode=wire.SCAN_FROZEN).status != "OK"
 
 
 # --- copies and memory ------------------------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ from tests.scenario.memory import every_write
 from tests.scenario.memory.quota_cluster import QUOTA, QuotaCluster
 from tests.scenario.transaction_calls import cluster, live_nodes
 from zkv.client.collections.stored_items import QUEUE_START
-from zkv.core import features, operations
+from zkv.core import operations
 from zkv.core.keys import split_member
 from zkv.core.node.collections import queues
 from zkv.core.node.collections.collection import SHORT_CAUSE_BYTES, Collection
@@ -143,7 +143,8 @@ def test_every_view_of_a_queue_shows_that_a_claim_has_expired():
     for state, cause in (("taken", b"first"), ("ready", EXPIRED_CAUSE)):
         assert jobs.call("get_with_cause", b"0") == [*jobs.call("get", b"0"), cause]
         for verb, arguments in (("jobs", (STATES.index(state), b"", 9)), ("page", (QUEUE_START,))):
-            assert jobs.call(f"{verb}_with_causes", *arguments)[0] == [[*jobs.call(verb, *arguments)[0][0], cause]]
+            (row,), _ = jobs.call(f"{verb}_with_causes", *arguments)
+            assert (row[0], row[-1]) == (b"0", cause)
         jobs.bench.advance(HIDE_MS + 1)
 
 
@@ -156,7 +157,7 @@ def test_copy_of_a_queue_has_the_same_causes():
 
 
 @pytest.mark.parametrize("verb", ["done", "cancel", "release"])
-def test_verbs_of_an_earlier_release_leave_no_cause_behind(verb):
+def test_verbs_without_causes_leave_no_cause_behind(verb):
     jobs = Queue()
     jobs.put(2)
     assert not stored_causes(jobs.bench)
@@ -167,17 +168,6 @@ def test_verbs_of_an_earlier_release_leave_no_cause_behind(verb):
     else:
         ((name, claim, _, _),) = jobs.call("take", 1, HIDE_MS, None)
         assert jobs.call(verb, [(name, claim, 0) if verb == "release" else (name, claim)], False) == [True]
-    assert not stored_causes(jobs.bench)
-
-
-def test_no_cause_is_stored_while_a_node_would_not_remove_it():
-    jobs = Queue()
-    jobs.bench.features = features.SUPPORTED - {features.JOB_CAUSES}
-    jobs.bench.welcome("P")
-    jobs.put()
-    for _ in range(2):
-        assert jobs.call("take", 1, HIDE_MS, None)
-        jobs.bench.advance(HIDE_MS + 1)
     assert not stored_causes(jobs.bench)
 
 

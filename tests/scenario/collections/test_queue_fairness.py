@@ -7,7 +7,6 @@ import pytest
 from tests.scenario.collection_calls import all_members, call
 from tests.scenario.collections.test_queue_views import jobs_in, put, take
 from tests.scenario.transaction_calls import cluster
-from zkv.core import features
 from zkv.core.keys import split_member
 from zkv.core.node.collections import job_lines, queues
 from zkv.core.protocol.collections import STATES
@@ -22,12 +21,6 @@ def small_steps(monkeypatch):
 
 def values(bench, most, tries=None, hide_ms=60_000):
     return [value for *_, value in call(bench, "queue.take", most, hide_ms, tries)]
-
-
-def enable(bench, enabled):
-    bench.features = enabled
-    for pid in list(bench.boots.values()):
-        bench.welcome(pid)
 
 
 def has_lanes(bench):
@@ -63,19 +56,19 @@ def test_jobs_of_all_priorities_are_listed_once_by_due_time():
     assert [row[1] for row in jobs_in(bench, "delayed", 3)] == list(range(20))
     paged, after = [], b""
     while after is not None:
-        rows, after = call(bench, "queue.page", after)
+        rows, after = call(bench, "queue.page_with_causes", after)
         paged += rows
     assert [row[1] for row in paged] == list(range(20))
 
 
-def test_lanes_are_used_only_with_their_feature_and_earlier_jobs_are_still_delivered():
+def test_jobs_that_are_stored_in_the_main_lane_are_delivered_by_their_priority(monkeypatch):
     bench = cluster()
-    enable(bench, features.SUPPORTED - {features.JOB_LANES})
-    put(bench, "held", priority=2)
-    take(bench, hide_ms=100)
-    put(bench, "before", priority=3, delay_ms=100)
+    with monkeypatch.context() as patch:
+        patch.setattr(job_lines, "_in_its_lane", lambda job: job)
+        put(bench, "held", priority=2)
+        take(bench, hide_ms=100)
+        put(bench, "before", priority=3, delay_ms=100)
     assert not has_lanes(bench)
-    enable(bench, features.SUPPORTED)
     put(bench, "after", priority=1, delay_ms=100)
     assert has_lanes(bench)
     bench.change(s="BP")

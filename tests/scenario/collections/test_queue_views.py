@@ -44,7 +44,7 @@ def listed(bench, at="P"):
 def jobs_in(bench, state, most=1000):
     found, after = [], b""
     while after is not None:
-        rows, after = call(bench, "queue.jobs", STATES.index(state), after, most)
+        rows, after = call(bench, "queue.jobs_with_causes", STATES.index(state), after, most)
         found += rows
     return found
 
@@ -122,7 +122,7 @@ def test_ready_job_is_copied_without_a_delay_when_the_clock_is_behind(monkeypatc
     bench = cluster()
     monkeypatch.setattr(claims, "ready_now", lambda queue: queue.now_ms + 500)
     put(bench, 1)
-    assert (call(bench, "queue.page", b"")[0][0][3], age(bench)) == (0, 0)
+    assert (call(bench, "queue.page_with_causes", b"")[0][0][3], age(bench)) == (0, 0)
 
 
 @pytest.mark.extended
@@ -159,9 +159,9 @@ def test_states_and_ages_match_a_model(seed):
 def test_jobs_that_stay_are_listed_once_while_others_leave():
     bench = cluster()
     put(bench, *range(10))
-    first, after = call(bench, "queue.jobs", 0, b"", 4)
+    first, after = call(bench, "queue.jobs_with_causes", 0, b"", 4)
     take(bench, 5)
-    rest, after = call(bench, "queue.jobs", 0, after, 100)
+    rest, after = call(bench, "queue.jobs_with_causes", 0, after, 100)
     assert ([row[1] for row in first + rest], after) == ([0, 1, 2, 3, 5, 6, 7, 8, 9], None)
 
 
@@ -170,7 +170,7 @@ def test_page_of_large_jobs_ends_early_and_continues(monkeypatch):
     bench = cluster()
     for number in range(3):
         call(bench, "queue.put", [(b"%d" % number, bytes(6000), 0, 0, 0, False)])
-    assert (len(call(bench, "queue.jobs", 0, b"", 100)[0]), len(jobs_in(bench, "ready"))) == (2, 3)
+    assert (len(call(bench, "queue.jobs_with_causes", 0, b"", 100)[0]), len(jobs_in(bench, "ready"))) == (2, 3)
 
 
 def test_looking_writes_nothing():
@@ -240,17 +240,8 @@ def test_rule_53_claims_do_not_recur_in_a_later_generation_whatever_the_clock_sh
 
 
 @pytest.mark.parametrize("creation", [("set.add", [b"a"]), ("stream.add", [(b"", 1)], None, 0)])
-def test_page_of_a_set_or_stream_is_refused_only_as_the_export_of_0_2_requests_it(creation):
+def test_page_of_a_set_or_stream_has_the_wrong_type(creation):
     bench = cluster()
     call(bench, *creation)
-    assert send(bench, "queue.page", b"").status == "REFUSED"
-    for after in (QUEUE_START, b"D"):
-        assert send(bench, "queue.page", after).status == "WRONG_TYPE"
-
-
-def test_both_starting_positions_give_the_same_page_of_a_queue():
-    bench = cluster()
-    put(bench, 1, 2, delay_ms=1000)
-    page = call(bench, "queue.page", QUEUE_START)
-    assert len(page[0]) == 2
-    assert page == call(bench, "queue.page", b"")
+    for after in (b"", QUEUE_START, b"D"):
+        assert send(bench, "queue.page_with_causes", after).status == "WRONG_TYPE"

@@ -1,4 +1,4 @@
-"""The ids of ended streams stay in their namespace, also across an upgrade (SAFETY 54)."""
+"""The ids of ended streams stay in their namespace, in both stored formats (SAFETY 54)."""
 
 import random
 from itertools import count, islice
@@ -7,11 +7,11 @@ import pytest
 import xxhash
 
 from tests.scenario.collection_calls import call
-from tests.scenario.transaction_calls import cluster, live_nodes, primary
+from tests.scenario.transaction_calls import cluster, primary
 from zkv.client.namespaces import stored_key
-from zkv.core import features
 from zkv.core.keys import ended_streams_key, pack_tuple
 from zkv.core.node.collections.stream_ends import LISTED, NAMESPACES, StreamEnds
+from zkv.core.node.execution.step_executor import RESOLVER
 from zkv.core.protocol.streams import MAX_ID, STATE, STATE_BYTES, ZERO_ID, StreamPage, pack_id, unpack_id
 from zkv.core.shardmap import shard_of
 
@@ -78,33 +78,27 @@ def test_field_of_a_hash_cannot_pass_for_the_state_of_a_stream():
     assert call(cluster(), "hash.update", [(STATE, b"\xff" * STATE_BYTES)]) == "WRONG_TYPE"
 
 
-def test_rule_54_old_format_is_written_until_all_nodes_know_the_new_one(monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(features, "SUPPORTED", features.SUPPORTED - {features.STREAM_FLOORS})
-        bench = cluster(s="PBD")
+def test_rule_54_streams_of_a_stored_entry_of_format_1_keep_their_ids():
+    bench = cluster(s="PBD")
     keys, (foreign,) = names("shop", LISTED + 1), names("blog", 1)
-    ids = end_streams(bench, keys)
+    ids = [pack_id(770_000 + at, 4711) for at in range(len(keys))]
     rows = [xxhash.xxh3_64_digest(key.encode(), 1) + end for key, end in zip(keys, ids, strict=True)]
-    stored = {node.state.storage.store.value(0, ended_streams_key(0)) for node in live_nodes(bench)}
-    assert stored == {None, ids[0] + b"".join(rows[1:])}
+    bench.node("P").dispatcher.steps.apply(RESOLVER, 0, [(ended_streams_key(0), ids[0] + b"".join(rows[1:]), 0)])
+    bench.advance(50)
 
     def check():
         assert [page(bench, key).last for key in (foreign, *keys)] == [pack_id(10**12, 0)] * 2 + ids[1:]
 
-    bench.features, before = features.SUPPORTED, bench.features
-    bench.welcome("P")
     check()
     end_streams(bench, names("wiki", LISTED + 1))
     check()
-    bench.features = before  # the next primary has not heard of the feature yet
     bench.fail_over("P", s="BD")
     end_streams(bench, names("mail", LISTED + 1))
     check()
 
 
 def test_rule_54_entry_stays_bounded_and_passes_on_no_id_with_more_namespaces_than_floors():
-    rng, noted, ends, now_ms = random.Random(1), StreamEnds.unpacked(ZERO_ID), {}, 10**12
-    noted.separate_namespaces()
+    rng, noted, ends, now_ms = random.Random(1), StreamEnds(ZERO_ID, {}), {}, 10**12
     noted.add(stored_key("ahead", "log"), MAX_ID, now_ms)
     for _ in range(20):
         for _ in range(100):

@@ -60,9 +60,9 @@ class Disk:
         return self.node.state.storage.store.spilled_bytes // len(LONG)
 
 
-def scan_frozen(bench, flags=0):
+def scan_frozen(bench):
     bench.advance(2 * FULL_SLICE_MS)  # the writes have made the node busy, so it rests after each page
-    return bench.scan("P", mode=wire.SCAN_FROZEN | flags)
+    return bench.scan("P", mode=wire.SCAN_FROZEN | wire.FOR_DUMP)
 
 
 @pytest.fixture
@@ -93,9 +93,9 @@ def test_dump_has_the_spilled_members_of_a_collection_with_a_long_name(bench: Be
     assert bench.op(operations.COLLECTION, "P", [name], [push]).status == "OK"
     disk.write()
     assert disk.node.state.storage.store.count_keys() == keys + 1
-    scan_frozen(bench, wire.FOR_DUMP)
+    scan_frozen(bench)
     disk.read()
-    assert f"item{LONG}" in scan_frozen(bench, wire.FOR_DUMP).value[2]
+    assert f"item{LONG}" in scan_frozen(bench).value[2]
 
 
 def waits(ask: Ask) -> bool:

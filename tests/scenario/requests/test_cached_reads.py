@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.scenario.harness import S2, S3, Bench, S, T
+from tests.scenario.harness import S2, S3, S, T
 from tests.scenario.memory import every_write
 from tests.scenario.requests.test_releases import release
 from tests.scenario.transaction_calls import Steps, cluster, put
-from zkv.core import features, operations
+from zkv.core import operations
 from zkv.core.namespaces import prefix_of
 from zkv.core.node import cache_leases
 from zkv.core.node.serving.handlers.cached_reads import MAX_LEASED
@@ -49,32 +49,6 @@ def test_quiet_and_missing_keys_are_held_under_one_node_lease(keys):
     assert [result[:2] for result in results] == [(value, KEY_LEASE_MS) for value in ["old", "old", None][: len(keys)]]
     assert results[0].node_lease.duration_ms == 20
     assert not any(result.node_lease for result in results[1:])
-
-
-def test_node_grants_nothing_until_the_feature_is_enabled():
-    bench = Bench(s="PB", t="PB")
-    for _ in range(2):
-        assert read(bench, [S]) == [(None, 0, None)]
-        bench.advance(QUIET_MS)
-    assert not bench.node("P").state.peers.cache_notices.is_sending
-
-
-def test_client_sends_ordinary_reads_until_it_learns_of_the_feature():
-    bench = Bench(s="PB", t="PB")
-    bench.put("P", S, "old")
-    core = bench.client("c")
-    bench.features = features.SUPPORTED
-    bench.welcome("P")
-    bench.advance(1000)
-    hellos = bench.hold("c", "M", "HELLO").held
-    for _ in range(3):
-        assert bench.call("c", operations.CACHED_GET, [S], None).single_result().value == "old"
-    assert (len(hellos), bench.node("P").state.peers.cache_notices.is_sending) == (1, False)
-    core.state.gate.learn(features.SUPPORTED, bench.clock_ms("c"))
-    for _ in range(2):
-        bench.advance(QUIET_MS)
-        assert bench.call("c", operations.CACHED_EXISTS, [S], None).single_result().value is True
-    assert core.cache.find(S, bench.clock_ms("c")).value == "old"
 
 
 @pytest.mark.extended

@@ -45,7 +45,7 @@ async def pages_from(kv, cursor):
 
 
 def keys_from(kv, cursor):
-    """Return the keys that zkv 0.3 and 0.4 list from this cursor on."""
+    """Return the keys from this cursor on, which encodes a shard and a hash."""
     width = 2**52 // SHARDS
     start = cursor // width, cursor % width * -(-(2**64) // width)
     stored = {key: stored_key(kv.namespace, key) for key in KEYS}
@@ -53,7 +53,7 @@ def keys_from(kv, cursor):
 
 
 @in_cluster
-async def test_paging_compares_each_key_once_and_earlier_releases_can_continue_it(part, compared):
+async def test_paging_compares_each_key_once_and_its_cursors_name_a_shard_and_a_hash(part, compared):
     async with part.new_client(hedge=False, timeout_s=10) as kv:
         await kv.mput(dict.fromkeys(KEYS, 1))
         listed, pages = [], 0
@@ -66,7 +66,7 @@ async def test_paging_compares_each_key_once_and_earlier_releases_can_continue_i
 
 @pytest.mark.parametrize("cursor", [1, 2**50 + 12345, 2**51, 2**52 - 2**47 - 1])
 @in_cluster
-async def test_paging_continues_from_the_cursor_of_an_earlier_release(part, compared, cursor):
+async def test_paging_continues_from_any_cursor(part, compared, cursor):
     async with part.new_client(hedge=False, timeout_s=10) as kv:
         await kv.mput(dict.fromkeys(KEYS, 1))
         listed = [key async for keys, _ in pages_from(kv, cursor) for key in keys]

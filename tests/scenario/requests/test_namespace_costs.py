@@ -11,6 +11,7 @@ from zkv.core import operations
 from zkv.core.namespaces import prefix_of
 from zkv.core.node.serving.handlers import queue_lists
 from zkv.core.protocol import wire
+from zkv.core.protocol.dump_rounds import HOLD, Round
 from zkv.core.shardmap import shard_of
 
 BLOG, SHOP = prefix_of("blog"), prefix_of("shop")
@@ -56,8 +57,8 @@ def test_list_of_one_namespace_passes_over_no_other_queue(monkeypatch):
 def test_transaction_copies_only_the_namespace_that_is_dumped(scanned, expected):
     bench, keys = cluster(), keys_in_first_shard(BLOG, 1) + keys_in_first_shard(SHOP, 1)
     bench.put("P", keys, ["old"] * 2)
-    for op in (operations.BARRIER, operations.RELEASE):
-        assert bench.op(op, "P", [BLOG], None, operands=[0], shards=[0], client="d").status == "OK"
+    for op, values in ((operations.BARRIER, [Round(1, HOLD).packed()]), (operations.RELEASE, None)):
+        assert bench.op(op, "P", [BLOG], values, operands=[0], shards=[0], client="d").status == "OK"
     Steps(bench).run()
     bench.put("P", keys, ["new"] * 2)
     (dump,) = bench.node("P").dispatcher.scans.dumps._dumps.values()

@@ -5,7 +5,7 @@ import pytest
 from tests.scenario.collection_calls import C, call, result, send
 from tests.scenario.harness import CLUSTER, LOW, S3, Frame, S, T
 from tests.scenario.transaction_calls import cluster
-from zkv.core import features, operations
+from zkv.core import operations
 from zkv.core.client.routing import LARGE_RESULTS_BYTES
 from zkv.core.node.storage import sessions
 from zkv.core.protocol import wire
@@ -34,13 +34,6 @@ def held(bench, pids="PB"):
 
 def batches(bench, pid):
     return list(bench.node(pid).state.storage.sessions.find(LOW + ord("x")).records)
-
-
-def client(bench):
-    """Start the production client a, which knows the features of the cluster."""
-    core = bench.client("a")
-    core.state.gate.learn(features.SUPPORTED, 0.0)
-    return core
 
 
 def pop_with(bench, pid, count=1, **how):
@@ -100,7 +93,7 @@ def test_invalid_or_read_only_release_is_ignored(watermark, route):
 def test_client_releases_a_large_result_at_once_and_small_ones_when_it_closes():
     bench = cluster()
     push(bench, LARGE, ITEM)
-    core = client(bench)
+    core = bench.client("a")
     assert pop_with(bench, "a").done
     assert held(bench) == [0, 0]
     assert pop_with(bench, "a").done
@@ -114,7 +107,7 @@ def test_client_releases_a_large_result_at_once_and_small_ones_when_it_closes():
 def test_rule_24_client_does_not_release_while_an_earlier_batch_is_open():
     bench = cluster()
     push(bench, LARGE)
-    client(bench)
+    bench.client("a")
     fault = bench.hold("Q", "a")
     put = bench.call("a", operations.PUT, [T] * 100, [1] * 100)
     assert pop_with(bench, "a").done
@@ -153,7 +146,7 @@ def test_rule_52_one_batch_can_pop_more_than_the_limit_of_its_client(monkeypatch
     monkeypatch.setattr(sessions, "RESULTS_BYTES", 4000)
     bench = cluster()
     push(bench, *[ITEM] * 4)
-    client(bench)
+    bench.client("a")
     pops = pop_with(bench, "a", 4)
     assert (pops.done, pops.failure) == (True, None)
 
@@ -162,7 +155,7 @@ def test_refused_pop_fails_with_the_cause(monkeypatch):
     monkeypatch.setattr(sessions, "RESULTS_BYTES", 1000)
     bench = cluster()
     push(bench, ITEM, ITEM)
-    client(bench)
+    bench.client("a")
     bench.hold("Q", "a")
     bench.call("a", operations.PUT, [T] * 100, [1] * 100)
     assert pop_with(bench, "a").done
@@ -175,7 +168,7 @@ def test_refused_pop_fails_with_the_cause(monkeypatch):
 def test_write_without_room_for_a_session_fails_with_the_cause(monkeypatch):
     bench = cluster()
     monkeypatch.setattr(sessions, "SESSIONS_LIMIT", 1)
-    client(bench)
+    bench.client("a")
     refused = bench.call("a", operations.PUT, [S3], [1], timeout_ms=300)
     bench.advance(400)
     assert sessions.TOO_MANY_SESSIONS in refused.failure.text

@@ -17,6 +17,8 @@ from zkv.core.shardmap import shard_of
 
 KEYS = [f"k{number}" for number in range(120) if shard_of(f"k{number}", 2) == 0][:40]
 
+DUMP = wire.SCAN_FROZEN | wire.FOR_DUMP
+
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -70,18 +72,18 @@ def test_frozen_scan_reports_restart_after_failover() -> None:
     bench = Bench(s="PBC", t="CPB")
     bench.put("P", KEYS, ["v"] * len(KEYS))
     bench.advance(1)
-    first = bench.scan("P", mode=wire.SCAN_FROZEN)
+    first = bench.scan("P", mode=DUMP)
     bench.put("P", KEYS[0], "later")
     bench.advance(1)
-    second = bench.scan("P", mode=wire.SCAN_FROZEN, cursor=first.value[4])
+    second = bench.scan("P", mode=DUMP, cursor=first.value[4])
     assert second.version == first.version
     bench.fail_over("P", s="BC", t="CB")
     bench.advance(100)
-    third = bench.scan("B", mode=wire.SCAN_FROZEN, cursor=second.value[4])
+    third = bench.scan("B", mode=DUMP, cursor=second.value[4])
     assert third.version > first.version
 
 
-@pytest.mark.parametrize("mode", [wire.SCAN_KEYS, wire.SCAN_ENTRIES, wire.SCAN_FROZEN, wire.SCAN_COUNT])
+@pytest.mark.parametrize("mode", [wire.SCAN_KEYS, wire.SCAN_ENTRIES, DUMP, wire.SCAN_COUNT])
 def test_rule_08_page_waits_for_commit(mode: int) -> None:
     bench = Bench(s="PB", t="BP")
     bench.put("P", KEYS[:2], ["v", "w"])
@@ -108,7 +110,7 @@ def test_expiries_of_a_frozen_scan_are_in_cluster_time() -> None:
     bench.put("P", KEYS[0], "v", ttls=[5000])
     until = bench.cluster_ms + 5000
     bench.advance(100)
-    keys, versions, values, expiries, *_ = bench.scan("P", mode=wire.SCAN_FROZEN).value
+    keys, versions, values, expiries, *_ = bench.scan("P", mode=DUMP).value
     assert (keys, values, wire.unpack_u64(expiries)) == ([KEYS[0]], ["v"], [until])
     assert wire.unpack_u64(versions) == [bench.held_by("P", KEYS[0])[0]]  # type: ignore[index]
 

@@ -507,18 +507,6 @@ def test_immediate_poll_covers_all_shards_or_is_refused() -> None:
     assert at_once(0, 1).statuses == ["NOT_READY"] * 2
 
 
-def test_idle_long_poll_waits_without_keeping_node_awake() -> None:
-    bench = Bench(s="PB", t="BP")
-    watcher, contact = Watcher(bench, "P"), bench.node("P").manager_link
-    wanted_ms = contact.last_request_ms
-    bench.advance(10)
-    ask = bench.watch("P", {"s": watcher.token}, ack="idle_poll")
-    bench.advance(wire.IDLE_POLL_MS - 1000)
-    assert (ask.status, contact.last_request_ms) == ("UNANSWERED", wanted_ms)
-    bench.put("P", S, "new")
-    assert watcher.take(ask) == [("put", S, "new")]
-
-
 # --- undone history ---------------------------------------------------------------------------------------------------
 
 
@@ -556,14 +544,11 @@ def test_token_at_a_renewal_stays_valid_on_promoted_learner() -> None:
     assert watcher.read("L") == []
 
 
-def test_token_of_an_earlier_release_is_refused_only_in_a_restored_shard() -> None:
-    """Such a release advances the token of a quiet shard to its primary's counter."""
+def test_token_between_the_floor_and_the_first_write_returns_gone() -> None:
     bench = Bench(s="PB", t="BP")
     watcher = Watcher(bench, "P")
     watcher.token = bench.node("P").primary.bases[0] + 12345
     bench.put("P", S, "v")
-    assert events(watcher.ask("P")) == [("put", S, "v")]
-    bench.node("P").state.storage.history.restored.add(0)
     assert watcher.ask("P").status == "GONE"
 
 

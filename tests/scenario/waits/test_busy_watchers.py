@@ -8,8 +8,6 @@ from tests.sim.test_call_costs import QuietPrograms
 from tests.support.hosts import on_host
 from zkv import AsyncClient, WatchLost
 from zkv.client.namespaces import stored_key
-from zkv.core import features
-from zkv.core.client.feature_gate import FeatureGate
 from zkv.core.limits import PINNED_EVENTS
 from zkv.core.node.peers import streams
 from zkv.core.node.storage import watch_pins
@@ -179,19 +177,6 @@ async def test_abandoned_watches_make_room_for_others(part, monkeypatch):
     assert (await drain(watches[0]), await drain(newest)) == (LOST, [])
 
 
-@on_cluster()
-async def test_watch_from_before_an_upgrade_is_pinned_by_its_next_poll(part, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(AsyncClient, "_knows_feature", lambda _, name: name != features.WATCH_PINS)
-        watch = await start(part.kv, "a")
-        await part.kv.put("a", 1)
-        assert (await drain(watch), pins_of(part)[0].size) == ([1], 0)
-    assert await drain(watch) == []
-    await asyncio.sleep(1)
-    await fill_history(part.kv)
-    assert await drain(watch) == []
-
-
 @on_cluster(nodes=2)
 async def test_poll_without_a_wait_delivers_the_events_of_the_nodes_that_answer(part):
     watch = await start(part.kv, "a")
@@ -254,19 +239,6 @@ async def test_poll_without_a_wait_does_not_take_its_own_stall_for_an_outage(par
 
 
 @on_cluster()
-async def test_client_from_before_an_upgrade_learns_of_pins_when_it_starts_a_watch(part):
-    await part.kv.put("a", 0)
-    part.kv._get_connection().core.state.gate.enabled -= {features.WATCH_PINS}
-    await asyncio.sleep(1)
-    watch = await start(part.kv, "a")
-    await asyncio.sleep(0.1)
-    assert await drain(watch) == []
-    await asyncio.sleep(1)
-    await fill_history(part.kv)
-    assert await drain(watch) == []
-
-
-@on_cluster()
 async def test_poll_without_a_wait_delivers_behind_the_requests_of_many_watches(part):
     watch, *others = await asyncio.gather(*(start(part.kv, f"a{number}:") for number in range(150)))
     part.sim.direct.latency_ms = part.sim.network.latency_ms = (40, 40)
@@ -275,28 +247,15 @@ async def test_poll_without_a_wait_delivers_behind_the_requests_of_many_watches(
     assert await drain(watch) == [1]
 
 
-@on_cluster()
-async def test_client_from_before_the_cluster_had_formed_pins_its_first_watch(part):
-    await part.kv.put("a", 0)
-    await asyncio.sleep(0.01)
-    gate = part.kv._get_connection().core.state.gate = FeatureGate()
-    gate.was_early = True
-    watch = await start(part.kv, "a")
-    await fill_history(part.kv)
-    assert await drain(watch) == []
-
-
 @on_cluster(nodes=2)
-async def test_watch_that_learns_of_pins_during_a_slow_start_outlives_the_writes_during_that_start(part, monkeypatch):
+async def test_watch_outlives_the_writes_during_its_slow_start(part):
     kv = part.kv
     slow = part.sim.by_boot[part.sim.map.shards[1].primary]
     key = next(key for key in "bcdefgh" if shard_of(stored_key(kv.namespace, key), 2) == 0)
     await kv.put(key, 0)
     slow.pause()
-    with monkeypatch.context() as patch:
-        patch.setattr(AsyncClient, "_knows_feature", lambda _, name: name != features.WATCH_PINS)
-        starting = asyncio.create_task(start(kv, "a"))
-        await asyncio.sleep(0.05)
+    starting = asyncio.create_task(start(kv, "a"))
+    await asyncio.sleep(0.05)
     for _ in range(30):
         await kv.put(key, bytes(HISTORY_BYTES // 8))
     assert not starting.done()

@@ -3,20 +3,8 @@
 import pytest
 
 from tests.scenario.collection_calls import C, call, op
-from tests.scenario.shared_waits import (
-    DOUBT,
-    WAITING,
-    await_entry,
-    await_item,
-    fired,
-    interests,
-    outcome,
-    poll,
-    waiting_cluster,
-)
+from tests.scenario.shared_waits import DOUBT, WAITING, await_entry, fired, interests, outcome, poll, waiting_cluster
 from tests.scenario.transaction_calls import Steps
-from zkv.core import features
-from zkv.core.client.feature_gate import FeatureGate
 from zkv.core.client.waits.waits import DOUBT_MS
 from zkv.core.node.execution import item_waits
 from zkv.core.node.execution.item_waits import RECHECK_MS, ItemWaits
@@ -251,22 +239,6 @@ def test_worker_does_not_end_idle_mode_and_is_woken_in_it():
     assert (bench.node("P").manager_link.is_idle, woken(line)) == (True, 0)
     bench.advance(200)
     assert woken(line) == 1
-
-
-@pytest.mark.parametrize("is_upgraded", [False, True])
-def test_wait_for_a_group_is_sent_only_to_a_cluster_with_the_feature(is_upgraded):
-    bench = cluster_with(G)
-    older = features.SUPPORTED - {features.GROUPS}
-    gate = bench.processes["a"].core.state.gate = FeatureGate()
-    gate.learn(older, 0.0)
-    worker, pop = await_entry(bench, C, G), await_item(bench, "k")
-    assert (outcome(worker), interests(bench) + interests(bench, "Q")) == (WAITING, 1)
-    assert "a -> M HELLO" in bench.trace[-20:]
-    gate.learn(features.SUPPORTED if is_upgraded else older, bench.clock_ms("a"))
-    bench.advance(1000)
-    add(bench)
-    assert outcome(pop) == WAITING
-    assert ("True" if is_upgraded else "needs the feature 'consumer-groups'") in str(outcome(worker))
 
 
 MALFORMED = {

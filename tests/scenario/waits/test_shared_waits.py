@@ -69,27 +69,6 @@ def test_rule_55_stream_that_comes_and_goes_before_the_registration_ends_the_wai
     assert outcome(caught_up) == WAITING
 
 
-@pytest.mark.parametrize("has_tombstone", [False, True])
-def test_rule_55_key_that_comes_and_goes_before_the_registration_ends_the_wait(has_tombstone):
-    bench = waiting_cluster()
-
-    def come_and_go():
-        bench.put("P", S3, "brief")
-        return bench.delete("P", S3).version
-
-    seen = come_and_go() if has_tombstone else 0
-    held = bench.hold("a", "P", "REQUEST")
-    behind = await_change(bench, S3, version=~seen)
-    tombstone = come_and_go()
-    bench.heal(held)
-    assert outcome(behind) == 0
-    caught_up = await_change(bench, S3, version=~tombstone)
-    bench.advance(100)
-    assert outcome(caught_up) == WAITING
-    bench.put("P", S3, "new")
-    assert outcome(caught_up) == version_of(bench, S3)
-
-
 def test_rule_55_results_and_events_wait_for_the_commit():
     bench = waiting_cluster()
     change, events, length = await_change(bench), watch(bench), await_change(bench, C, call=["deque.length"])

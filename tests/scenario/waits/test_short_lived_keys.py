@@ -8,9 +8,8 @@ import pytest
 from tests.sim.test_call_costs import QuietPrograms
 from tests.simulator.hosts.host import current_host
 from tests.support.hosts import on_host, outage
-from zkv import AsyncClient, TimedOut, Unavailable
+from zkv import TimedOut, Unavailable
 from zkv.client.namespaces import stored_key
-from zkv.core import features
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
 
@@ -124,18 +123,12 @@ async def test_key_is_seen_across_a_change_of_its_primary(part, move, is_before)
             await put_and_delete(part.kv)
 
 
-@pytest.mark.parametrize("is_old", [False, True], ids=["today", "zkv 0.3"])
-def test_wait_that_falls_behind_the_history_asks_about_the_lost_events(is_old, monkeypatch):
-    @on_cluster(history_bytes=1000, tombstone_ms=60_000 * is_old)
-    async def run(part):
-        async with stalled_waiters(part):
-            await asyncio.sleep(1.2)
-            await put_and_delete(part.kv)
-            await churn(part.kv)
-
-    if is_old:
-        monkeypatch.setattr(AsyncClient, "_knows_feature", lambda _, name: name != features.GATEWAY_CALLS)
-    run()
+@on_cluster(history_bytes=1000, tombstone_ms=0)
+async def test_wait_that_falls_behind_the_history_asks_about_the_lost_events(part):
+    async with stalled_waiters(part):
+        await asyncio.sleep(1.2)
+        await put_and_delete(part.kv)
+        await churn(part.kv)
 
 
 @on_cluster()

@@ -8,13 +8,12 @@ from zkv.client.recipes.lock_stamp import STAMP_PREFIX
 from zkv.client.recipes.queues.layout import QueueKeys
 from zkv.client.translate import rejection_of
 from zkv.core.key_names import WHOLE_KEY_BYTES, abbreviated, name_of, namespace_of
-from zkv.core.keys import TUPLE_PREFIX, internal_key, is_tuple, member_prefix, pack_tuple, unpack_tuple
+from zkv.core.keys import TUPLE_PREFIX, internal_key, member_prefix, pack_tuple
 from zkv.core.namespaces import MARKER
 from zkv.core.node.measurements.latency_stats import LatencyStats
 from zkv.core.operations import PUT
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
-from zkv.monitor.slow_requests import with_namespace
 
 LABELS = {
     "user:1": "user:1",
@@ -50,13 +49,10 @@ def test_key_is_named_as_written_beside_its_namespace(key, namespace):
     assert ("'shop'" in error) == bool(namespace)
     assert "zkv:" not in error
 
-    earlier = with_namespace({"key": str(unpack_tuple(stored) if is_tuple(stored) else stored)})
-    assert (earlier["namespace"], earlier["key"]) == (namespace, request["key"])
-
 
 def test_internal_key_has_no_name():
     for stored in (internal_key(3, b"id"), member_prefix(3, 9) + b"field"):
-        assert slow_request(stored)["label"] == with_namespace({"key": str(stored)})["label"] == ""
+        assert slow_request(stored)["label"] == ""
 
 
 @pytest.mark.parametrize("stored", [MARKER, MARKER + ":x", MARKER + "\n" * 900 + ":x", TUPLE_PREFIX + b"\x09" * 2000])

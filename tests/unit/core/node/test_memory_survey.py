@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from zkv.core import features, namespaces
+from zkv.core import namespaces
 from zkv.core.keys import member_prefix, pack_tuple
 from zkv.core.node.measurements import memory_survey
 from zkv.core.node.measurements.memory_survey import MemorySurvey, measure_shard
@@ -121,7 +121,7 @@ def test_work_is_bounded_and_done_only_when_needed(storage: Storage, measured: l
 
 def test_longest_announcement_can_be_read() -> None:
     """A long HELLO is decoded as strictly as a client's. If it is refused, a full node confirms no change."""
-    names, counts = sorted(features.SUPPORTED), [messages.MAX_COUNT] * REPORTED_SHARDS
+    names, counts = [f"name-of-number-{number}" for number in range(45)], [messages.MAX_COUNT] * REPORTED_SHARDS
     memory = MemoryReport(counts, counts, "é" * REPORTED_KEY_CHARS, 1)
     sent = Announcement("0.3.0", names, "rewriting", names, memory, SettingsReport(1, 1), 2**62)
     sent = sent._replace(outliers=messages.OutlierReport(counts, counts, counts, counts), unconnected=["map"])

@@ -3,7 +3,6 @@
 import pytest
 
 from tests.unit.core.node.serving.test_scan import Node
-from zkv.core import features
 from zkv.core.node.serving import open_scans, scan
 from zkv.core.node.storage.chores import Chores
 from zkv.core.node.storage.copies import TableCopy
@@ -15,7 +14,6 @@ DUMP = wire.SCAN_FROZEN | wire.FOR_DUMP | wire.ANY_ORDER
 
 def loaded(value="v"):
     node = Node()
-    node.state.used_features = features.SUPPORTED
     for key in KEYS:
         node.put(key, value)
     return node
@@ -39,12 +37,10 @@ def test_repeated_request_of_a_dump_gets_the_same_bounded_page():
     assert 0 < sum(map(len, first[1][2])) <= scan.PAGE_BYTES
 
 
-@pytest.mark.parametrize("used_features", [features.SUPPORTED, frozenset()], ids=["unsorted", "sorted"])
-def test_cursor_of_a_lost_scan_makes_the_client_begin_again(used_features):
+def test_cursor_of_a_lost_scan_makes_the_client_begin_again():
     node = loaded()
     cursor = node.scan("", 0, DUMP)[1][4]
     node.pass_time(2 * open_scans.IDLE_MS)
-    node.state.used_features = used_features
     node.scan("", 0, DUMP)
     assert node.scan("", cursor, DUMP)[1] == [[], None, None, None, 0, None]
 
