@@ -375,7 +375,7 @@ def test_partial_load_converts_the_selected_job_with_its_value(cluster, kv, tmp_
 def test_user_with_one_namespace_loads_converted_jobs(cluster, kv, tmp_path):
     ids = put_each_state(kv)
     command(cluster, "admin", "dump", str(tmp_path / "copy"))
-    with LocalCluster(1, 1, shards=4, data_dir=tmp_path / "data", **STEADY) as target:
+    with LocalCluster(1, 1, shards=4, secure=True, **STEADY) as target:
         secret = target.add_user("shop", write="shop")
         command(target, "admin", "load", str(tmp_path / "copy"), "--into=shop", ZKV_SECRET_FILE=secret)
         with target.client(namespace="shop", secret=secret) as shop:

@@ -9,7 +9,7 @@ import pytest
 from celery import Celery
 
 from tests.process.support import WAIT_S, cluster_of_module, eventually, invoke
-from tests.support.queues import jobs_in_each_state, put_old_jobs
+from tests.support.queues import jobs_in_each_state
 from tests.support.wording import check_wording
 from zkv import OutOfMemory
 from zkv.client.recipes.queues import listing
@@ -269,26 +269,6 @@ def test_values_are_shown_without_unpickling(queue, cluster, kv, monkeypatch):
     assert [list(row["value"]) for row in queue.json("jobs", "mail")] == [["to"], ["base64"]]
     assert "Letter(to='ada')" in queue("jobs", "mail").stdout
     assert queue("jobs", "kombu.celery").stdout.endswith("task shop.add (1, 2) {'unit': 'kg'}\n")
-
-
-def test_jobs_of_release_01_are_shown_where_they_are(queue, kv, shop, monkeypatch):
-    put_old_jobs(shop, "old", ["first"])
-    ids = put_old_jobs(kv, "mail", ["poison", "second"])
-    jobs = kv.queue("mail")
-    kv._run(jobs._legacy.take(1, 0, 1))
-    jobs.put("new")
-    before = snapshot(kv, shop)
-    everything = {(None, "mail"): [2, 0, 0, 1], ("shop", "old"): [1, 0, 0, 0]}
-    assert queue.counts() == everything
-    assert all(0 <= row["oldest_ready_s"] < 600 for row in queue.json())
-    assert [row["value"] for row in queue.json("jobs", "mail")] == ["new", "second", "poison"]
-    assert queue.counts("counts", "old", "--namespace", "shop") == {("shop", "old"): [1, 0, 0, 0]}
-    monkeypatch.setattr(listing, "SMALL_CLUSTER_ENTRIES", 0)
-    assert (queue.counts(), queue.counts("list", "--scan")) == ({(None, "mail"): [1, 0, 0, 0]}, everything)
-    check_wording(queue().stderr)
-    assert snapshot(kv, shop) == before
-    queue("revive", "mail", ids[0])
-    assert sorted(job.value for job in jobs.take_many(9, 0) + jobs.take_many(9, 0)) == ["new", "poison", "second"]
 
 
 def test_full_node_shows_and_revives_jobs_but_refuses_a_put(steady_cluster):

@@ -10,8 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.process.cli.test_web import fetch, in_browser
 from tests.process.support import WAIT_S, command, environment, eventually
 from tests.support.browser import browsing
-from tests.support.queues import jobs_in_each_state, put_old_jobs
-from zkv.client.recipes.queues import listing
+from tests.support.queues import jobs_in_each_state
 from zkv.client.recipes.queues.layout import new_rows
 from zkv.client.recipes.queues.listing import GroupId, GroupSummary, QueueId, QueueSummary
 from zkv.core.namespaces import prefix_of
@@ -122,7 +121,7 @@ def test_page_of_a_namespace_has_only_its_queues_and_no_button_that_revives(stea
     cluster = steady_cluster(1, 1, shards=4)
     with cluster.client(timeout_s=WAIT_S) as kv, cluster.client(timeout_s=WAIT_S, namespace="shop") as shop:
         jobs_in_each_state(shop, "mail")
-        put_old_jobs(shop, "mail", ["old"])
+        shop.queue("mail").put("second")
         kv.queue("other").put(1)
     line = command("web", "--manager", f"{cluster.manager}/shop", "--port", "0")
     with subprocess.Popen(line, env=environment(), stdout=subprocess.PIPE, text=True, cwd=tmp_path) as web:
@@ -155,31 +154,24 @@ def test_metrics_have_a_bounded_number_of_labels():
     assert samples(text, "zkv_queues") == {(None, None): len(queues)}
 
 
-def test_monitor_scans_only_for_a_reason_and_remembers_empty_queues(steady_cluster, monkeypatch):
-    cluster, time_s, scans = steady_cluster(1, 1, shards=4), [0.0], []
-    monkeypatch.setattr(monitoring, "scan_for_queues", lambda kv: scans.append(1) or listing.scan_for_queues(kv))
+def test_monitor_remembers_empty_queues_and_reports_an_outage(steady_cluster):
+    cluster, time_s = steady_cluster(1, 1, shards=4), [0.0]
     with cluster.client(timeout_s=WAIT_S) as kv:
         monitor = QueueMonitor(kv, lambda: time_s[0])
 
-        def poll(after_s=monitoring.SCAN_PAUSE_S):
+        def poll(after_s=monitoring.POLL_S):
             time_s[0] += after_s
-            scans.clear()
             monitor.poll()
             assert monitor.view.problem == ""
-            return {queue.name: summary.ready for queue, summary in monitor.view.queues.items()}, len(scans)
+            return {queue.name: summary.ready for queue, summary in monitor.view.queues.items()}
 
-        assert poll() == ({}, 0)
-        kv.queue("mail").put(1)
-        assert [poll(), poll()] == [({"mail": 1}, 1), ({"mail": 1}, 0)]
-        put_old_jobs(kv, "mail", [1, 2])
-        assert [poll(), poll(1)] == [({"mail": 3}, 1), ({"mail": 3}, 0)]
-        monkeypatch.setattr(listing, "SMALL_CLUSTER_ENTRIES", 0)
-        monitor = QueueMonitor(kv, lambda: time_s[0])
-        assert poll() == ({"mail": 3}, 1)
+        assert poll() == {}
+        kv.queue("mail").put_many([1, 2, 3])
+        assert poll() == {"mail": 3}
         assert kv.queue("mail").clear() == 3
-        assert poll() == ({"mail": 0}, 1)
+        assert poll() == {"mail": 0}
         kv.queue("other").put(1)
-        assert [poll(), poll(monitoring.EMPTY_S)] == [({"mail": 0, "other": 1}, 0), ({"other": 1}, 0)]
+        assert [poll(), poll(monitoring.EMPTY_S)] == [{"mail": 0, "other": 1}, {"other": 1}]
         cluster.pause("server1")
         kv.timeout_s = 0.1
         monitor.poll()

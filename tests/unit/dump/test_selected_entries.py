@@ -51,7 +51,8 @@ def test_collection_under_the_name_of_a_lock_is_skipped_even_with_locks():
 
 
 def test_key_of_a_queue_selects_its_jobs_in_the_old_layout():
-    keys = [f"{KEY_PREFIX}{name}" for name in ("mail:job:1", "mail:value:1", "mail2:job:1")]
+    job_id = "64" + "0" * 27
+    keys = [f"{KEY_PREFIX}{name}:{job_id}" for name in ("mail:job", "mail:value", "mail2:job")]
     selection = Selection(keys=frozenset([QueueKeys("mail").collection]))
     assert selected(keys, selection) == keys[:2]
     assert missing_keys(*dump_of(entries(0, 1, keys)), selection) == set()

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 import pytest
 
 from tests.process.support import STEADY, WAIT_S, environment, eventually
-from zkv import AsyncClient, LocalCluster, LockLost, OutOfMemory, UsageError
+from zkv import AsyncClient, LocalCluster, LockLost, UsageError
 from zkv.client.polling.interests import WakeUp
 from zkv.client.recipes.queues import wait_for_any
-from zkv.client.recipes.queues.layout import QueueKeys, new_rows
+from zkv.client.recipes.queues.layout import QueueKeys
 
 pytestmark = pytest.mark.process
 LONG_S = 600
@@ -167,59 +167,11 @@ def test_wait_for_any_reports_only_jobs_that_are_still_ready(kv):
         assert not wait_for_any(queues, 0.01)
 
 
-@pytest.mark.extended
-def test_old_jobs_are_delivered_on_a_cluster_that_has_no_room_to_move_them():
-    with LocalCluster(1, 1, shards=4, memory_limit=50_000, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
-        jobs = kv.queue("jobs")
-        with pytest.raises(OutOfMemory):
-            kv._run(jobs._legacy.put(new_rows(kv._codec, range(1000), 0, 0)))
-        count = kv.count("zkv:queue:")
-        assert jobs.counts()["ready"] == count > 0
-        assert wait_for_any([jobs], 0)
-        assert (jobs.done(*jobs.take_many(1000, 0)), kv.keys("zkv:queue:")) == (count, [])
-
-
-def test_old_jobs_in_a_large_shard_of_a_namespace_are_found_behind_a_backlog(shared):
-    with shared.client(timeout_s=WAIT_S, namespace="large") as kv:
-        jobs = kv.queue("jobs")
-        jobs.put_many(range(2000))
-        kv._run(jobs._legacy.put(new_rows(kv._codec, ["old"] * 20, 0, 0)))
-        assert jobs.take(0).value == 0
-        eventually(lambda: not kv.keys(QueueKeys("jobs").old_jobs), "the old jobs are moved in the background")
-        assert jobs.clear() == 2020
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("namespace", [None, "shop"])
-def test_first_take_costs_the_same_beside_other_keys_and_finds_old_jobs(namespace):
-    def first_take():
-        with cluster.client(timeout_s=WAIT_S, namespace=namespace) as kv:
-            kv.get("connect")
-            before = requests_of(kv)
-            return kv.queue("mail").take(0), requests_of(kv) - before
-
-    with LocalCluster(1, 1, shards=2, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S, namespace=namespace) as kv:
-        alone = first_take()
-        kv.mput(dict.fromkeys(map(str, range(20_000)), 1))
-        assert first_take() == alone
-        kv._run(kv.queue("mail")._legacy.put(new_rows(kv._codec, ["old"], 0, 0)))
-        assert kv.delete("zkv:clock")  # a producer of zkv 0.1 does not start the clock
-        assert first_take()[0].value == "old"
-
-
-@pytest.mark.extended
-def test_first_take_in_a_namespace_scans_only_if_the_collection_is_empty():
-    def first_take():
-        reports = []
-        with cluster.client(timeout_s=WAIT_S, namespace="shop", on_call=reports.append) as worker:
-            worker.queue("mail").take(0)
-        return [report.op for report in reports], sum(report.keys for report in reports if report.op == "survey")
-
-    with LocalCluster(2, 1, shards=4, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S, namespace="shop") as kv:
-        kv.mput(dict.fromkeys(map(str, range(20_000)), 1))
-        kv.queue("mail").put(1)
-        assert first_take() == (["mixed", "collection"], 0)  # the clock, and the job
-        assert first_take() == (["mixed", "collection", "survey", "collection"], 2)  # one request for each node
+def test_first_take_of_a_client_is_one_call(shared):
+    reports = []
+    with shared.client(timeout_s=WAIT_S, namespace="first-take", on_call=reports.append) as worker:
+        assert worker.queue("mail").take(0) is None
+    assert [report.op for report in reports] == ["collection"]
 
 
 def complete(tx, job):

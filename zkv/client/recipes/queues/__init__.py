@@ -24,9 +24,6 @@ transactional   the queues of a transaction
 listing         lists the queues of a cluster, for the commands and the web page
 inspection      shows the jobs of one queue to them
 layout          the keys of a queue, and the rows of new jobs
-legacy          the one object through which a queue reaches the next two
-old_format      jobs in the format of zkv 0.1, which a cluster without collections still needs
-migration       moves such jobs into the collection
 """
 
 from zkv.client.recipes.queues.causes import JobError
