@@ -16,7 +16,6 @@ sorting        assembles the collections of a dump from their members
 dumped_streams converts the members of a stream and its groups to the items of a copy
 kept_claims    lets workers keep their jobs when the number of shards changes
 rebuilding     turns copies of collections into calls
-old_clusters   writes collections to a cluster before zkv 0.5
 replacing      sends those calls, so that each collection replaces its key whole (pure)
 sizes          estimates the room that keys take (pure)
 room           checks that a load fits, and counts what the cluster has evicted

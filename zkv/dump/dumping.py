@@ -37,8 +37,7 @@ def dump(
 ) -> Dumped:
     """Write the keys of the cluster to `sink`, which is only appended to and is not closed.
 
-    `namespace` selects one namespace, or if empty the keys outside namespaces. The caller must have checked that the
-    cluster has the feature `NAMESPACE_DUMPS` for that.
+    `namespace` selects one namespace, or if empty the keys outside namespaces.
 
     `narrow` returns the part of a page that is written.
 

@@ -1,7 +1,7 @@
 """Asks the nodes for their ephemeral keys, which a dump marks and a load leaves alone.
 
-A primary knows such a key from its holder's renewals. A node of an earlier release lists none. This module does no I/O:
-it defines a procedure (`zkv.client.plans`).
+A primary knows such a key from its holder's renewals. This module does no I/O: it defines a procedure
+(`zkv.client.plans`).
 """
 
 from __future__ import annotations

@@ -43,7 +43,7 @@ def raise_epochs(
         epoch = 1 + max(shard.epoch for shard in shard_map.shards)
     else:
         return
-    while link.ask("raise-epochs", epoch=epoch).get("behind"):
+    while link.ask("raise-epochs", epoch=epoch)["behind"]:
         if now_s() >= deadline_s:
             raise Unavailable(f"the manager has not changed the shard map in {timeout_s:g} s: check `zkv status`")
         time.sleep(POLL_S)

@@ -13,7 +13,6 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from msgpack import ExtType
 
-from zkv.core.keys import any_special
 from zkv.core.namespaces import Key, split
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import STREAM, Header, header_of, is_header
@@ -39,7 +38,6 @@ class DumpSummary(NamedTuple):
     expiring: int
     """Number of keys that have an expiry."""
     bytes: int
-    has_tuples: bool
     has_collections: bool
     namespaces: dict[str, int]
     """The number of keys in each namespace that has any, sorted by name."""
@@ -90,7 +88,6 @@ def verify(source: ByteSource, *, size: int = 0, show: OnProgress = ignore_progr
     counts: dict[int, _AttemptCounts] = {}
     attempt_bytes: Counter[tuple[int, int]] = Counter()
     keys = 0
-    has_tuples = False
     has_collections = False
     has_streams = False
     reader = Reader(source)
@@ -98,7 +95,6 @@ def verify(source: ByteSource, *, size: int = 0, show: OnProgress = ignore_progr
         if isinstance(content, Entries | Members):
             attempt_bytes[content.shard, content.attempt] += reader.offset - offset
         if isinstance(content, Entries):
-            has_tuples = has_tuples or any_special(content.keys)
             if not has_streams and has_headers(content.values):
                 has_collections = True
                 has_streams = any(header and header.kind == STREAM for header in map(header_of, content.values))
@@ -124,7 +120,6 @@ def verify(source: ByteSource, *, size: int = 0, show: OnProgress = ignore_progr
         keys,
         sum(found.expiring for found in valid),
         reader.offset,
-        has_tuples,
         has_collections,
         dict(sorted(namespaces.items())),
         frozenset(key for end in ends.values() for key in end.ephemeral),

@@ -17,7 +17,7 @@ def origin_time(head: Head, now: TimeAndDate, cluster: int | None) -> int:
     The origin itself has two measures of the dump's age, its own time and the date, and either may have jumped since.
     The smaller age counts, so that no key is lost to a jump. A negative age is certainly wrong.
 
-    A dump of zkv 0.5 or earlier has no date, so another cluster assumes that the time of its origin was the date.
+    If a dump has no date, another cluster assumes that the time of its origin was the date.
     """
     by_date = TimeAndDate(head.cluster_ms, head.date_ms).to_cluster_time(now.to_date(now.cluster_ms))
     if cluster != head.cluster:

@@ -11,8 +11,8 @@ from zkv.text.render import byte_count, counted, rough_duration
 
 
 def backup_lines(status: Mapping[str, Any]) -> list[str]:
-    """Return the lines about all schedules. A manager before release 0.4 knows none."""
-    return [line for schedule in status.get("backups", ()) for line in _lines(schedule)]
+    """Return the lines about all schedules."""
+    return [line for schedule in status["backups"] for line in _lines(schedule)]
 
 
 def _lines(schedule: Mapping[str, Any]) -> Iterator[str]:

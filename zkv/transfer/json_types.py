@@ -4,7 +4,7 @@ A value is written as plain JSON if that reads back as the same stored bytes. Ot
 does so writes it as a string, and the line names that type in a separate field. No JSON value therefore has a special
 meaning. The last type, `msgpack`, holds the stored bytes of any value, so no class or codec is ever needed.
 
-To add a type, add an entry to `TYPES`. Older releases refuse a type that they do not know.
+To add a type, add an entry to `TYPES`. An import refuses a type that it does not know.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgpack
 
@@ -21,14 +21,11 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.collections import STREAM
 from zkv.core.settings import MAX_KEY_BYTES, MAX_VALUE_BYTES, ClusterSettings
 from zkv.dump.load_batches import BATCH_BYTES, BATCH_KEYS, LoadBatch, stored_size
-from zkv.dump.rebuilding import Copy, ItemLimits
+from zkv.dump.rebuilding import Copy, check_item_name
 from zkv.dump.selection import is_coordination_entry
 from zkv.errors import TooLarge, UsageError
 from zkv.transfer.records import BadInput, CollectionPart, Record, starts_key
 from zkv.transfer.stream_parts import StreamParts
-
-if TYPE_CHECKING:
-    from zkv.client import Client
 
 
 class ImportStaging:
@@ -36,21 +33,14 @@ class ImportStaging:
 
     `settings` has the cluster's size limits; without it, the highest possible limits apply. `duplicates` says what to
     do if a key appears again with another value or expiry: "refuse", or keep the "first" or the "last".
-    `open_client` is as for `ItemLimits`.
     """
 
     def __init__(
-        self,
-        db: sqlite3.Connection,
-        settings: ClusterSettings | None,
-        now_ms: Callable[[], int],
-        duplicates: str,
-        open_client: Callable[[], Client] | None = None,
+        self, db: sqlite3.Connection, settings: ClusterSettings | None, now_ms: Callable[[], int], duplicates: str
     ) -> None:
         self._db = db
         self._key_limit = settings.key_limit_bytes if settings else MAX_KEY_BYTES
         self._value_limit = settings.value_limit_bytes if settings else MAX_VALUE_BYTES
-        self._item_limits = ItemLimits(self._key_limit, open_client)
         self._now_ms = now_ms
         self._duplicates = duplicates
         self.keys = 0
@@ -68,7 +58,7 @@ class ImportStaging:
         db.execute("CREATE TABLE parts (key BLOB, number INT, has_more INT, items BLOB, UNIQUE (key, number))")
 
     def add(self, record: Record) -> None:
-        """Check a record and keep it. Raises BadInput, and Unsupported for a kind that the cluster lacks."""
+        """Check a record and keep it. Raises BadInput."""
         key = _stored_key(record)
         value = record.value
         self._check(record, key)
@@ -204,7 +194,7 @@ class ImportStaging:
         if isinstance(record.value, CollectionPart):
             try:
                 for item in record.value.items:
-                    self._item_limits.check(key, record.value.kind, item)
+                    check_item_name(key, record.value.kind, item)
             except TooLarge as error:
                 raise BadInput(str(error), record.line) from None
             sizes.append(("an item", "value", max(stored_size(item[1]) for item in record.value.items)))

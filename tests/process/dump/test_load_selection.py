@@ -34,7 +34,7 @@ def connect(cluster, namespace=None):
 
 
 def write_dump(file, entries, *, position=1, expires_ms=0):
-    """Write a dump of another cluster that marks no key as ephemeral, as earlier releases do."""
+    """Write a dump of another cluster that marks no key as ephemeral."""
     with open(file, "wb") as sink:
         writer = DumpWriter(sink)
         writer.head(Head(7, 1, 0, "zkv"))
@@ -154,7 +154,7 @@ def test_load_and_import_skip_a_rendezvous_but_no_other_key_with_its_prefix(clus
         kv.flush("torchrun:")
 
 
-def test_dump_of_an_earlier_release_overwrites_no_live_key(cluster, file):
+def test_dump_without_ephemeral_marks_overwrites_no_live_key(cluster, file):
     names = ["worker", "zkv:lock:a", "zkv:held:a", "zkv:cached:f:1:claim", "torchrun:job:state", "zkv:cached:f:1"]
     write_dump(file, dict.fromkeys(names, "old") | RENDEZVOUS, expires_ms=time.time_ns() // 10**6 + 10**6)
     with connect(cluster) as kv, kv.ephemeral("worker", "new", ttl_s=1000):

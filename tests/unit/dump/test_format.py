@@ -106,9 +106,9 @@ def read_error(dump: bytes) -> BadDump:
     return caught.value
 
 
-def assemble(*blocks: tuple[int, list[Any]]) -> bytes:
+def assemble(*blocks: tuple[int, list[Any]], version: int = FORMAT) -> bytes:
     """Return a dump of arbitrary blocks with valid checksums."""
-    dump = START.pack(b"\x89zkv\r\n\x1a\n", FORMAT)
+    dump = START.pack(b"\x89zkv\r\n\x1a\n", version)
     checksum = xxhash.xxh3_64_intdigest(dump)
     for kind, fields in blocks:
         body = wire.pack(fields)
@@ -143,7 +143,15 @@ def test_bytes_match_documented_example() -> None:
     writer.foot()
     vectors = tomllib.loads((Path(__file__).parents[2] / "docs/protocol-vectors.toml").read_text(encoding="utf-8"))
     lines = [line.partition("#")[0] for line in vectors["dump"]["one-key"].splitlines()]
-    assert bytes.fromhex("".join(lines)) == sink.getvalue()
+    documented = bytes.fromhex("".join(lines))
+    blocks = [
+        (HEAD, [7, 1, 0, "zkv"]),
+        (ENTRIES, list(contents_of(documented)[1])),
+        (END, [0, 1, 5, 1]),
+        (FOOT, [1, 1, 0]),
+    ]
+    assert assemble(*blocks, version=START.unpack_from(documented)[1]) == documented
+    assert assemble(*blocks, version=4) == sink.getvalue()
 
 
 @pytest.mark.extended
@@ -285,9 +293,9 @@ def test_newer_format_is_not_reported_as_damage() -> None:
     check_wording(error)
 
 
-def dump_of(keys: list[Any], *, has_tuples: bool = False) -> bytes:
+def dump_of(keys: list[Any]) -> bytes:
     sink = io.BytesIO()
-    writer = DumpWriter(sink, has_tuples=has_tuples)
+    writer = DumpWriter(sink)
     writer.head(Head(1, 1, 0, ""))
     for key in keys:
         writer.entries(entries(0, 1, [key]))
@@ -297,21 +305,17 @@ def dump_of(keys: list[Any], *, has_tuples: bool = False) -> bytes:
 
 
 @pytest.mark.parametrize("key", ["key", b"key", pack_tuple(("p", 1)), pack_tuple((b"p", 1))])
-def test_only_a_key_in_a_one_shard_namespace_needs_format_4(key: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    spread, tagged = (dump_of(["{plain}", stored_key(name, key)]) for name in ("shop", "{shop}"))
-    assert contents_of(tagged)[2].keys == [stored_key("{shop}", key)]
-    monkeypatch.setattr("zkv.dump.format.reader.FORMAT", 3)
-    assert contents_of(spread)
-    with pytest.raises(BadDump, match="format 4"):
-        contents_of(tagged)
+def test_dump_has_format_4_and_no_upgrade_block_whatever_its_keys(key: Any) -> None:
+    keys = ["plain", stored_key("{shop}", key)]
+    blocks = [(ENTRIES, list(entries(0, 1, [each]))) for each in keys]
+    assert dump_of(keys) == assemble((HEAD, [1, 1, 0, ""]), *blocks, (END, [0, 1, 9, 2]), (FOOT, [1, 2, 0]), version=4)
 
 
-def test_late_tuple_key_is_preceded_by_an_upgrade_block() -> None:
-    keys = ["plain", pack_tuple(("p", 1)), pack_tuple(("p", 2))]
-    late, known = dump_of(keys), dump_of(keys, has_tuples=True)
-    assert [START.unpack_from(dump)[1] for dump in (late, known)] == [1, 2]
-    assert len(late) - len(known) == BLOCK.size + len(wire.pack([2]))
-    assert contents_of(late) == contents_of(known)
+def test_tuple_key_in_format_1_is_valid_only_after_an_upgrade_block() -> None:
+    page = entries(0, 1, [pack_tuple(("p", 1))])
+    rest = (ENTRIES, list(page)), (END, [0, 1, 9, 1]), (FOOT, [1, 1, 0])
+    assert contents_of(assemble(GOOD_HEAD, (UPGRADE, [2]), *rest, version=1))[1] == page
+    assert read_error(assemble(GOOD_HEAD, *rest, version=1)).offset > START.size
 
 
 @pytest.mark.parametrize("fields", [[FORMAT + 1], [0], ["2"], [], 2])
@@ -323,7 +327,7 @@ def test_upgrade_to_an_unknown_format_is_refused(fields: Any) -> None:
     "key", [internal_key(0, b"id"), PREFIX, TUPLE_PREFIX, TUPLE_PREFIX + b"\2open", pack_tuple(("p", 1))[:-1]]
 )
 def test_internal_and_malformed_tuple_keys_are_refused(key: bytes) -> None:
-    assert read_error(dump_of(["plain", key], has_tuples=True)).offset > START.size
+    assert read_error(dump_of(["plain", key])).offset > START.size
 
 
 @pytest.mark.parametrize(

@@ -105,8 +105,7 @@ def backup(
 
 def _forget(name: str | None, manager: str | None, timeout_s: float, json_: bool) -> None:
     with open_admin_link(manager, timeout_s) as link:
-        # A manager before release 0.4 knows neither backups nor this request.
-        directories = link.ask("forget-backups", name=name)["forgotten"] if link.status().get("backups") else []
+        directories = link.ask("forget-backups", name=name)["forgotten"]
     if json_:
         echo(as_json({"forgotten": directories}))
     elif directories:

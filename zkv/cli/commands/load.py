@@ -337,17 +337,13 @@ def _responding(manager: str, timeout_s: float) -> str:
 
 def _check_limits(dump: _Dump, selection: Selection, manager: str, timeout_s: float, *, quiet: bool) -> int:
     """Return the number of keys to write. Raises ZkvError if the cluster would refuse one."""
-    from zkv.client import Client
     from zkv.dump.loading import check_limits
 
     with manager_link(manager, timeout_s) as link:
         settings = link.settings()
     now_ms = _read_now(manager, timeout_s, dump.contents).origin_ms
-    open_client = partial(Client, manager, timeout_s=timeout_s)
     with _key_bar("checked against the limits", quiet) as show:
-        return check_limits(
-            dump.rewind(), dump.contents, settings, now_ms, selection=selection, show=show, open_client=open_client
-        )
+        return check_limits(dump.rewind(), dump.contents, settings, now_ms, selection=selection, show=show)
 
 
 def _preview(
@@ -433,7 +429,7 @@ def _load(
         try:
             raise_epochs(link, contents, now.cluster_ms, timeout_s, moves_keys=selection.into is not None)
         except (AdminRefused, AccessDenied) as error:
-            why = "the manager cannot raise the epochs that far, or runs an earlier release"
+            why = "the manager cannot raise the epochs that far"
             why = "raising the epochs needs the cluster's own secret" if isinstance(error, AccessDenied) else why
             echo(f"Warning: fencing tokens may be lower than those of the dumped cluster: {why}", err=True)
     parts = ["from standard input" if dump.file == STDIO else f"from {os.path.abspath(dump.file)}"]

@@ -38,7 +38,7 @@ class DefaultName:
         own = self._own
         if self._name == own.name:
             return own.name
-        rows = read_status().get("backups", ())
+        rows = read_status()["backups"]
         has_foreign_error = is_working and any(row["error"] for row in rows if row["name"] == self._name)
         self._foreign_errors = self._foreign_errors + 1 if has_foreign_error else 0
         similar = {

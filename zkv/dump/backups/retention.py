@@ -7,8 +7,8 @@ A name says all that the decisions need, so there is no index that could be lost
 
 Backups are ordered by their numbers. The time is only for people, because a clock can jump. The bytes exclude the
 attempts that the dump has abandoned, which can make up most of its file. The name of a *manual* backup ends with
-`-manual.zkv`. Such a backup belongs to no schedule, so it is neither counted, compared nor removed. The names
-that zkv 0.4 wrote lack the schedule.
+`-manual.zkv`. Such a backup belongs to no schedule, so it is neither counted, compared nor removed. A name that
+lacks both the schedule and that ending is of a scheduled backup whose schedule is unknown.
 
 When a new backup shows that data may have been lost, the last one before the loss becomes *protected*, so that backups
 of the damaged cluster cannot displace it.
@@ -47,7 +47,7 @@ class Backup(NamedTuple):
     data_bytes: int
     is_manual: bool
     schedule: str
-    """The `schedule_id` of its schedule, or "" for a manual backup and for one of zkv 0.4."""
+    """The `schedule_id` of its schedule, or "" for a manual backup and for one whose schedule is unknown."""
     is_protected: bool = False
 
 
@@ -76,7 +76,7 @@ def parse_name(name: str) -> Backup | None:
 
 
 def scheduled(backups: Sequence[Backup], cluster: int, schedule: str) -> list[Backup]:
-    """Return the backups of one schedule. They include those of zkv 0.4, unless the cluster has another schedule."""
+    """Return the backups of one schedule. They include those of unknown schedules, if the cluster has no other."""
     found = [backup for backup in backups if backup.cluster == cluster and not backup.is_manual]
     is_alone = all(backup.schedule in (schedule, "") for backup in found)
     return [backup for backup in found if is_alone or backup.schedule == schedule]
@@ -120,7 +120,7 @@ def _exceeds(backup: Backup, other: Backup, factor: float) -> bool:
 def removable(backups: Sequence[Backup], keep: int) -> list[Backup]:
     """Return those of one schedule's sorted backups that are neither among the newest `keep` nor protected.
 
-    A new backup displaces at most one of zkv 0.4, because those may be of a schedule that has not run again yet.
+    A new backup displaces at most one of an unknown schedule, which may be another one that has not run again yet.
     """
     assert keep >= 1
     old = [backup for backup in backups[:-keep] if not backup.is_protected]

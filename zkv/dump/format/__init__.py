@@ -10,16 +10,15 @@ instead would work only for files, and only with one shard in progress. Because 
 to a pipe, with several shards in progress. The cost is that a reader learns which entries are valid only at the end of
 each shard, so it reads the dump twice.
 
-Format 2 adds tuple keys, which a release that knows only format 1 would load into the wrong shards, and collections. A
-collection is one entry, whose value is its header, and members in separate blocks. A dump without either keeps format
-1. If the first of them is stored while the dump is running, an upgrade block raises the format.
+The writer always uses format 4. The reader also accepts the lower formats, which differ only in what they may hold:
 
-Format 3 adds sets and streams. An upgrade block precedes the first of them, so that zkv 0.2 asks for a newer release
-instead of reporting damage. The reader also accepts them in format 2, which is how zkv 0.2 dumps a newer cluster.
+1. Keys of type str and bytes, with plain values.
+2. Also tuple keys and collections. A collection is one entry, whose value is its header, and members in separate
+   blocks.
+3. Also sets and streams. The reader accepts them in format 2 too, because some dumps of that format have them.
+4. Also the keys of one-shard namespaces, and consumer groups. The reader accepts both in the lower formats too.
 
-Format 4 adds the keys of one-shard namespaces, whose shards zkv 0.3 cannot compute, and consumer groups, which it would
-drop or take for entries. An upgrade block precedes the first such key, or the summary of the first such stream. The
-reader also accepts both in the earlier formats, for the same reasons.
+A dump of a lower format may contain an upgrade block, which raises the format of the blocks that follow.
 
 This package has the names of its modules: `blocks` defines what the `reader` and the `writer` share.
 """

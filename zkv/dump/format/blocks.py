@@ -17,9 +17,9 @@ from zkv.errors import UsageError
 SIGNATURE: Final = b"\x89zkv\r\n\x1a\n"
 """Modelled on PNG's: no text file starts with it, and a transfer that converts line endings corrupts it."""
 FORMAT: Final = 4
-FORMAT_WITHOUT_TAGS: Final = 3
-FORMAT_WITHOUT_SETS: Final = 2
-FORMAT_WITHOUT_TUPLES: Final = 1
+LOWEST_FORMAT: Final = 1
+LOWEST_WITH_TUPLES: Final = 2
+"""The lowest format that may hold tuple keys and collections."""
 START: Final = struct.Struct("<8sI")
 """Signature, format version."""
 BLOCK: Final = struct.Struct("<IIQ")

@@ -19,9 +19,9 @@ from zkv.dump.format.blocks import (
     ENTRIES,
     FOOT,
     FORMAT,
-    FORMAT_WITHOUT_SETS,
-    FORMAT_WITHOUT_TUPLES,
     HEAD,
+    LOWEST_FORMAT,
+    LOWEST_WITH_TUPLES,
     MEMBERS,
     SIGNATURE,
     START,
@@ -126,7 +126,7 @@ class Reader:
 
 
 def _checked_format(version: Any, offset: int) -> int:
-    if type(version) is not int or version < FORMAT_WITHOUT_TUPLES:
+    if type(version) is not int or version < LOWEST_FORMAT:
         raise _damaged("the format version", offset)
     if version > FORMAT:
         raise BadDump(
@@ -195,7 +195,7 @@ def _check_members(members: Members) -> None:
 
 
 def _check_collections(block: Entries | Members, version: int) -> None:
-    if version < FORMAT_WITHOUT_SETS:
+    if version < LOWEST_WITH_TUPLES:
         raise wire.Malformed(f"it has a collection, which is not valid in format {version}")
     for value in filter(is_header, block.values):
         header = None if is_inline(value) else header_of(value)
@@ -209,5 +209,5 @@ def _check_reserved_keys(keys: Sequence[str | bytes], version: int) -> None:
         if isinstance(key, bytes) and key.startswith(PREFIX):
             if not is_tuple(key):
                 raise wire.Malformed("it has an internal key")
-            if version < FORMAT_WITHOUT_SETS or pack_tuple(unpack_tuple(key)) != key:
+            if version < LOWEST_WITH_TUPLES or pack_tuple(unpack_tuple(key)) != key:
                 raise wire.Malformed(f"it has a tuple key that is not valid in format {version}")

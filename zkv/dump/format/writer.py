@@ -1,4 +1,4 @@
-"""Writes a dump to a byte stream, in the lowest format that can hold its entries."""
+"""Writes a dump to a byte stream."""
 
 from __future__ import annotations
 
@@ -8,10 +8,7 @@ from typing import Any, Protocol
 import xxhash
 
 from zkv.core.keys import any_special, is_member, split_member
-from zkv.core.namespaces import any_tagged
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import SET, STREAM, header_of
-from zkv.core.protocol.groups import SUMMARY, SUMMARY_BYTES, StreamSummary
 from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.dump.format.blocks import (
     BLOCK,
@@ -20,14 +17,10 @@ from zkv.dump.format.blocks import (
     ENTRIES,
     FOOT,
     FORMAT,
-    FORMAT_WITHOUT_SETS,
-    FORMAT_WITHOUT_TAGS,
-    FORMAT_WITHOUT_TUPLES,
     HEAD,
     MEMBERS,
     SIGNATURE,
     START,
-    UPGRADE,
     BlockTracker,
     End,
     Entries,
@@ -35,7 +28,6 @@ from zkv.dump.format.blocks import (
     Head,
     Members,
     checksum_of,
-    has_headers,
 )
 
 
@@ -48,13 +40,11 @@ class Sink(Protocol):
 class DumpWriter:
     """Writes one dump. Call `head`, then `entries` and `end` for each shard, which may be interleaved, then `foot`."""
 
-    def __init__(self, sink: Sink, *, has_tuples: bool = False) -> None:
-        """`has_tuples` means that tuple keys or collections are known to follow."""
+    def __init__(self, sink: Sink) -> None:
         self._sink = sink
-        self._format = FORMAT_WITHOUT_SETS if has_tuples else FORMAT_WITHOUT_TUPLES
         self.bytes = 0
         """Number of bytes written so far."""
-        start = START.pack(SIGNATURE, self._format)
+        start = START.pack(SIGNATURE, FORMAT)
         self._checksum = xxhash.xxh3_64_intdigest(start)
         self._write(start)
         self._tracker = BlockTracker()
@@ -71,10 +61,6 @@ class DumpWriter:
     def entries(self, entries: Entries) -> None:
         """Write entries of a shard, which may include members of collections. This voids its earlier attempts."""
         is_special = any_special(entries.keys)
-        needed = _format_for(entries, is_special)
-        if self._format < needed:
-            self._format = needed
-            self._write_block(UPGRADE, [needed])
         if is_special and any(map(is_member, entries.keys)):
             entries, members = _split_members(entries)
             self._tracker.check(members)
@@ -137,26 +123,6 @@ class DumpWriter:
     def _write(self, data: bytes) -> None:
         self._sink.write(data)
         self.bytes += len(data)
-
-
-def _format_for(page: Entries, has_special_keys: bool) -> int:
-    """Return the lowest format that can hold a page."""
-    if any_tagged(page.keys) or (has_special_keys and any(map(_announces_groups, page.keys, page.values))):
-        return FORMAT
-    if not has_headers(page.values):
-        return FORMAT_WITHOUT_SETS if has_special_keys else FORMAT_WITHOUT_TUPLES
-    has_new_kinds = any(header.kind in (SET, STREAM) for header in filter(None, map(header_of, page.values)))
-    return FORMAT_WITHOUT_TAGS if has_new_kinds else FORMAT_WITHOUT_SETS
-
-
-def _announces_groups(key: str | bytes, value: Any) -> bool:
-    """Return whether an entry is the summary of a stream that has groups, or that keeps entries for them."""
-    if not (isinstance(key, bytes) and key.endswith(SUMMARY)):
-        return False
-    if not is_member(key) or split_member(key)[1] != SUMMARY:
-        return False
-    summary = StreamSummary.unpacked(value if type(value) is bytes and len(value) == SUMMARY_BYTES else None)
-    return summary.groups > 0 or summary.keeps_unhandled or summary.has_garbage
 
 
 def _split_members(page: Entries) -> tuple[Entries, Members]:

@@ -218,7 +218,7 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
             records = _read_file(stack, source, reading, notes)
         duplicates = "last" if is_url else options["duplicates"]  # SCAN may return a key twice
         database = stack.enter_context(temporary_database())
-        staging = ImportStaging(database, settings, now_ms, duplicates, None if dry_run else context.open)
+        staging = ImportStaging(database, settings, now_ms, duplicates)
         adjust = _adjuster(namespace, options)
         locks = 0
         with counter("{:,} entries checked") as show:
