@@ -1,15 +1,17 @@
 """The command-line programs. Each module here is one entry point and defines `main`.
 
+Those from `admin` to `node`, and `web`, are also installed as programs of their own, such as `zkv-node`.
+
     main        zkv: leads to all the others
-    admin       zkv-admin: inspect and administer a cluster
-    bench       zkv-bench: measure throughput and latency
-    client      zkv-client: read and write keys from a shell
-    gateway     zkv-gateway: serve Redis clients
-    launch      zkv-launch: start, control and stop the processes of a cluster
-    manager     zkv-manager: run the manager
-    node        zkv-node: run a storage node
+    admin       zkv admin: inspect and administer a cluster
+    bench       zkv bench: measure throughput and latency
+    client      zkv client: read and write keys from a shell
+    gateway     zkv gateway: serve Redis clients
+    launch      zkv launch: start, control and stop the processes of a cluster
+    manager     zkv manager: run the manager
+    node        zkv node: run a storage node
     scratch     zkv scratch: run a shell or a command with a temporary cluster
-    web         zkv-web: serve the web page and Prometheus metrics
+    web         zkv web: serve the web page and Prometheus metrics
     worker      zkv worker: call a function with each job of a queue
     commands/   the subcommands, by subject
     common/     options, error handling, output and progress displays

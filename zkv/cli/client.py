@@ -1,4 +1,4 @@
-"""`zkv-client`: read and write keys from a shell.
+"""`zkv client`: read and write keys from a shell.
 
 Each operation runs in a new process. To keep that cheap, a command imports only what it needs, and only long-running
 commands subscribe to the shard map. `wait` and `lock` are here, and the other commands are in

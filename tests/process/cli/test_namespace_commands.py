@@ -1,4 +1,4 @@
-"""`zkv-admin namespace`, and how the status, the event log and the metrics show quotas."""
+"""`zkv admin namespace`, and how the status, the event log and the metrics show quotas."""
 
 import json
 import re

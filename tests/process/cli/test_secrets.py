@@ -32,7 +32,7 @@ pytestmark = pytest.mark.process
 
 
 def create_secret(file: Path, *how: str) -> str:
-    """Create a file with `zkv-admin secret`, check its mode, and return its path."""
+    """Create a file with `zkv admin secret`, check its mode, and return its path."""
     succeed("admin", "secret", *how, str(file))
     assert file.stat().st_mode & 0o777 == 0o600
     return str(file)

@@ -1,4 +1,4 @@
-"""`zkv-admin top`, its section of the web page in a real browser, and its metrics."""
+"""`zkv admin top`, its section of the web page in a real browser, and its metrics."""
 
 from __future__ import annotations
 

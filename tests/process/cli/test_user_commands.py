@@ -1,4 +1,4 @@
-"""`zkv-admin user`, the commands of a user, and how the status, the logs and the web page show users."""
+"""`zkv admin user`, the commands of a user, and how the status, the logs and the web page show users."""
 
 import json
 import shlex

@@ -1,4 +1,4 @@
-"""The web page in a real browser, the metrics, and `zkv-admin drill` and `slow`."""
+"""The web page in a real browser, the metrics, and `zkv admin drill` and `slow`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`zkv-launch upgrade` on a cluster of this release. tests/compat/test_upgrade.py upgrades an older one."""
+"""`zkv launch upgrade` on a cluster of this release. tests/compat/test_upgrade.py upgrades an older one."""
 
 import json
 from pathlib import Path

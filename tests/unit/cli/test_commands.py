@@ -68,7 +68,7 @@ def test_program_help_prints_examples_verbatim(name: str) -> None:
 def test_admin_command_help_has_examples(name: str) -> None:
     result = CliRunner().invoke(command("admin"), [name, "--help"])
     assert result.exit_code == 0
-    assert f"\n  zkv-admin {name}" in result.output
+    assert ("\n  zkv status" if name == "status" else f"\n  zkv admin {name}") in result.output
     assert "--json" in result.output
 
 
@@ -111,7 +111,7 @@ CLIENT_COMMANDS = (
 def test_client_command_help_has_examples(name: str) -> None:
     result = CliRunner().invoke(command("client"), [name, "--help"])
     assert result.exit_code == 0
-    assert f"\n  zkv-client {name}" in result.output
+    assert f"\n  zkv {name}" in result.output
     assert "--json" in result.output
     assert all(len(line) <= 116 for line in result.output.splitlines())
 

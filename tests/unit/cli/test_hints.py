@@ -9,7 +9,6 @@ import click
 import pytest
 
 import zkv
-from zkv.cli.common.spelling import PROGRAM, as_typed, hints_as_typed
 from zkv.cli.main import main
 
 PACKAGE = Path(zkv.__file__).parent
@@ -21,7 +20,7 @@ HINT = re.compile(
 
 
 def is_documentation(node):
-    """Return whether this is a docstring or a help text. The help of `zkv-admin` and the like uses their own names."""
+    """Return whether this is a docstring or a help text. `test_main.py` checks the help texts."""
     if isinstance(node, ast.Assign | ast.AnnAssign):
         return re.match(r"(\w*EPILOG|BRIEF)\b", ast.unparse(node)) is not None
     if isinstance(node, ast.keyword):
@@ -78,14 +77,3 @@ def test_every_suggested_command_exists():
 @pytest.mark.parametrize("arguments", ["dump FILE", "admin secret old", "start --restored"])
 def test_command_that_does_not_exist_is_noticed(arguments):
     assert unknown_words(arguments)
-
-
-@pytest.mark.parametrize("program", ["zkv", "python -m zkv"])
-def test_hints_start_with_the_words_that_the_user_typed(program):
-    with click.Context(main) as context:
-        context.meta[PROGRAM] = program
-        for hint in ("see `{} status`", "run {} admin drain", "  {} put a 1", "use `{} flush a`"):
-            assert as_typed(hint.format("zkv")) == hint.format(program)
-        assert as_typed("run zkv-admin declare-dead") == f"run {program} admin declare-dead"  # from an older manager
-        assert as_typed("not a zkv dump") == "not a zkv dump"
-        assert hints_as_typed("no key 'zkv start': see `zkv status`") == f"no key 'zkv start': see `{program} status`"

@@ -15,11 +15,12 @@ from click.testing import CliRunner
 from tests.support.wording import check_wording
 from tests.unit.cli.test_commands import COMMANDS, command
 from zkv.cli.common.client_context import ClientContext, common_options
-from zkv.cli.common.spelling import PROGRAM, as_typed, hints_as_typed
 from zkv.cli.main import _WORDS_OF_OPTION, main
 from zkv.errors import UsageError
 
 SCRIPTS = Path(sys.executable).parent
+PROGRAM_NAME = re.compile(r"(?<![\w/.-])zkv-(?:admin|bench|client|gateway|launch|manager|node|web)(?![\w:@/'-]|\.\w)")
+"""A `zkv-*` program, but not the name of a unit, a host or a prefix of keys."""
 
 
 @pytest.fixture
@@ -44,8 +45,8 @@ def all_paths(*path):
             yield from all_paths(*path, name)
 
 
-def run(line, program="zkv"):
-    return CliRunner().invoke(main, line, prog_name=program)
+def run(line):
+    return CliRunner().invoke(main, line, prog_name="zkv")
 
 
 def test_commands_are_the_objects_of_the_other_programs():
@@ -69,22 +70,21 @@ def test_examples_in_all_help_texts_name_commands_that_exist():
         result = run([*path, "--help-all" if find_command(*path).brief else "--help"])
         assert result.exit_code == 0
         assert " ".join(("zkv", *path)) in result.output.splitlines()[0]
-        assert not re.search(r"(?m)^ +zkv-[a-z]+ ", result.output), path
         for first, second in re.findall(r"(?m)(?:^  |`|\$\()zkv ([a-z][a-z-]*)(?: ([a-z][a-z-]+))?", result.output):
             found = find_command(first)
             assert found, (path, first)
             assert not (second and isinstance(found, click.Group)) or second in found.commands, (path, second)
 
 
-@pytest.mark.parametrize("program", ["zkv", "python -m zkv"])
-def test_commands_are_respelled_but_other_names_are_not(program):
-    with click.Context(main) as ctx:
-        ctx.meta[PROGRAM] = program
-        assert as_typed("zkv-client get a; zkv-admin status") == f"{program} get a; {program} status"
-        assert as_typed("zkv-launch status") == f"{program} launch status"
-        others = "tcp://zkv-manager:5550 zkv-node-0 zkv-node@1 zkv-node.service zkv-bench: 'systemctl kill zkv-node'"
-        assert as_typed(others) == others
-        assert hints_as_typed("'zkv-admin map': `zkv-admin map`") == f"'zkv-admin map': `{program} admin map`"
+def help_texts():
+    """Yield the path and the text of each help page, including the brief ones."""
+    for path in all_paths():
+        for flag in ("--help", "--help-all") if find_command(*path).brief else ("--help",):
+            yield path, run([*path, flag]).output
+
+
+def test_no_help_text_names_a_program_in_place_of_zkv():
+    assert [(path, found) for path, text in help_texts() for found in PROGRAM_NAME.findall(text)] == []
 
 
 def test_all_common_client_options_may_precede_the_command():
@@ -128,8 +128,8 @@ def test_stop_without_a_cluster_names_the_start_command(tmp_path):
 
 
 def test_status_without_a_cluster_names_the_start_command(no_manager):
-    result = run(f"status --manager {no_manager} --timeout 0.2", "python -m zkv")
-    assert (result.exit_code, "`python -m zkv start --detach --port " in result.stderr) == (3, True)
+    result = run(f"status --manager {no_manager} --timeout 0.2")
+    assert (result.exit_code, "`zkv start --detach --port " in result.stderr) == (3, True)
 
 
 @pytest.mark.extended

@@ -1,6 +1,6 @@
 """The subcommands, by program and subject.
 
-zkv-admin:
+zkv admin:
     status           status, ready, slow, map, events, advise
     top              top
     nodes            drain, prepare-stop, join, forget, declare-dead, drill
@@ -16,10 +16,10 @@ zkv-admin:
     namespaces       namespace list, set
     datadir          verify, recover
 
-zkv-client:
+zkv client:
     client/          the commands for keys
 
-zkv-launch:
+zkv launch:
     start            start
     start_report     what `start` prints when the cluster is ready
     remote_options   the options of `start` for ssh and Slurm
@@ -29,6 +29,4 @@ zkv-launch:
 zkv scratch:
     scratch_shell    its environment and its shell
     scratch_jobs     ends the background jobs of that shell
-
-zkv-bench:
 """

@@ -4,7 +4,7 @@ options            command classes, exit statuses, error messages, and options g
 times              the type of the options for a length of time
 admin_context      options and the link to the manager, for `zkv admin`
 backup_options     the options for automatic backups, for `start` and `backup`
-client_context     options, argument parsing and the client, for `zkv-client`
+client_context     options, argument parsing and the client, for `zkv client`
 dump_context       options, progress and the description of a dump, for `dump`, `load` and `verify`
 load_text          what a load would do or has done, as text and JSON
 launcher_context   the run directory and requests to the launcher, for `zkv launch`

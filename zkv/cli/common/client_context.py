@@ -1,4 +1,4 @@
-"""Code shared by the `zkv-client` commands: options, argument parsing, the client, and output of results and errors.
+"""Code shared by the `zkv client` commands: options, argument parsing, the client, and output of results and errors.
 
 With --json, each result is one object on stdout. So is each failure, with `"ok": false`, the error's name, and whether
 a write may nevertheless have been applied. The line on stderr and the exit status do not depend on --json.
@@ -55,7 +55,7 @@ class ClientCommand(Command):
 
 
 def operation(examples: str) -> Callable[[Callable[..., Any]], click.Command]:
-    """Return a decorator that defines a `zkv-client` command with the common options and `examples` in its help."""
+    """Return a decorator that defines a `zkv client` command with the common options and `examples` in its help."""
 
     def decorate(function: Callable[..., Any]) -> click.Command:
         command = click.command(cls=ClientCommand, epilog=f"Examples:\n\n{examples}")(click.pass_context(function))
@@ -282,7 +282,7 @@ def given_options(ctx: click.Context, options: dict[str, Any]) -> dict[str, Any]
 
 
 class ClientContext:
-    """The common options of one `zkv-client` invocation. Opens the client and prints results and errors."""
+    """The common options of one `zkv client` invocation. Opens the client and prints results and errors."""
 
     def __init__(self, ctx: click.Context, options: dict[str, Any]) -> None:
         given = given_options(ctx, options)

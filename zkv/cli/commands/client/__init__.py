@@ -1,4 +1,4 @@
-"""The subcommands of `zkv-client`.
+"""The subcommands of `zkv client`.
 
 keys         operations on one key: put, get, delete and others
 expiry       touch, persist, ttl

@@ -1,4 +1,4 @@
-"""The `zkv-client` commands that store, read or delete several named keys."""
+"""The `zkv client` commands that store, read or delete several named keys."""
 
 from __future__ import annotations
 

@@ -320,7 +320,7 @@ _SORTED_SET: Final = command_group(
   zkv sorted-set add board ada 30 --if-greater
   zkv sorted-set incr board ada -5               board, ada, 25
   zkv sorted-set range board --reverse --limit 10
-  zkv sorted-set pop board --wait 5 --raw            print only the member
+  zkv sorted-set pop board --wait 5 --raw        print only the member
 """,
 )
 

@@ -1,4 +1,4 @@
-"""The `zkv-client` commands that set, remove and show the time to live of a key."""
+"""The `zkv client` commands that set, remove and show the time to live of a key."""
 
 from __future__ import annotations
 

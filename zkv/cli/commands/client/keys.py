@@ -1,4 +1,4 @@
-"""The `zkv-client` commands that read or write the value of one key. There is one command for each operation."""
+"""The `zkv client` commands that read or write the value of one key. There is one command for each operation."""
 
 from __future__ import annotations
 

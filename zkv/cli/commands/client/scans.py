@@ -1,4 +1,4 @@
-"""The `zkv-client` commands that list, count and watch all keys with a prefix.
+"""The `zkv client` commands that list, count and watch all keys with a prefix.
 
 Keys are read and printed one page at a time, so memory use does not depend on their number.
 """

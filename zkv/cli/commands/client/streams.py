@@ -182,7 +182,7 @@ COMMAND: Final = command_group(
         (click.Argument(["group"]),),
     ),
     epilog="""\
-  zkv stream add chat hello --max-age 3600            1700000000000-0
+  zkv stream add chat hello --max-age 3600       1700000000000-0
   zkv stream follow chat --after 1700000000000-0
   zkv stream follow chat --from-start --json | jq .value
   zkv stream read chat --reverse --limit 10
