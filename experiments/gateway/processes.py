@@ -61,5 +61,5 @@ def checkout_of(version: str) -> Iterator[Path]:
                 raise click.UsageError(f"{version} is neither a folder nor a commit of this repository")
             subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
         if not (checkout / "zkv" / "gateway").is_dir():
-            raise click.UsageError(f"{version} has no zkv/gateway. Name a checkout of zkv 0.3 or later")
+            raise click.UsageError(f"{version} has no zkv/gateway: name a checkout of zkv")
         yield checkout

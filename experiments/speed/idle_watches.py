@@ -79,7 +79,7 @@ def prepare_watches(manager: str, phase: str) -> None:
             _state["kv"] = AsyncClient(manager, timeout_s=60)
         if phase != "absent":
             kv = _state["kv"]
-            for watch in _state.get("watches", ()):  # an earlier commit may have lost them
+            for watch in _state.get("watches", ()):
                 await watch.close()
             _state["watches"] = await asyncio.gather(*(kv.watch(prefix).__aenter__() for prefix in PREFIXES))
         if phase == "awaited":

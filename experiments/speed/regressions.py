@@ -5,7 +5,7 @@ change. For each row, the script prints the median and the range of both commits
 If the ranges overlap, the run does not show a difference. A round takes about five minutes.
 
 \b
-    python experiments/speed/regressions.py 67b0c9e3
+    python experiments/speed/regressions.py main
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def rates_in(line: dict[str, Any]) -> Iterator[tuple[str, float]]:
 
 
 def measure(checkout: Path, script: str) -> dict[str, float]:
-    """Run a script, and return its rates. Its exit status is of no use, since 0.5 gives 1 for a missed target too."""
+    """Run a script, and return its rates. A script that fails records nothing, which raises ClickException."""
     command = [sys.executable, *f"experiments/{script}".split(), RECORD]
     variables = os.environ | {"PYTHONPATH": str(checkout), SILENT_VARIABLE: "1"}
     subprocess.run(command, cwd=checkout, env=variables, stdout=subprocess.DEVNULL, timeout=TIMEOUT_S, check=False)

@@ -6,11 +6,11 @@ calls of both clients, batches, single calls to a cluster with a secret, the ear
 CPU time of an idle cluster, and the time of a put whose primary has just been killed. Nothing is recorded.
 
 Two clusters of the same version can differ by a few per cent, so the uncontended calls use several pairs of clusters.
-Calls that the earlier commit lacks are left out.
+The earlier commit must be that of the last release, or a later one.
 
 \b
-    python experiments/speed/release.py af4916d
-    python experiments/speed/release.py 9dc49daa --faults 0
+    python experiments/speed/release.py main
+    python experiments/speed/release.py HEAD~5 --faults 0
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The worker of `release`. It measures whichever version of zkv is on its path, with the calls that this version has.
+"""The worker of `release`. It measures whichever version of zkv is on its path.
 
 Its arguments are a number of nodes and "secure" or "open", to start a cluster with three replicas, or else the endpoint
 of a manager. Each input line names a function of `commands`, whose result is printed.
@@ -66,7 +66,7 @@ async def async_transfer(tx: Any, source: object, target: object) -> None:
 
 
 def single_calls(kv: Any) -> dict[str, Callable[[str], Any]]:
-    """Return the calls that a blocking or asyncio client has, as functions of a key."""
+    """Return the calls of a blocking or asyncio client, as functions of a key."""
 
     def lock(key: str) -> None:
         with kv.lock(key):
@@ -88,22 +88,18 @@ def single_calls(kv: Any) -> dict[str, Callable[[str], Any]]:
 
     is_async = isinstance(kv, AsyncClient)
     function = async_transfer if is_async else transfer
-    needs: dict[str, dict[str, Callable[[str], Any]]] = {
-        "get": {"get": kv.get, "put": lambda key: kv.put(key, VALUE)},
-        "update": {"update": lambda key: kv.update(f"total:{key}", lambda total: total + 1, 0)},
-        "lock": {"lock": async_lock if is_async else lock},
-        "queue": {"put, take and done": async_job if is_async else job},
-        "stream": {
-            "stream add": lambda _: kv.stream("events").add(VALUE),
-            "stream add with maxlen": lambda _: kv.stream("recent", maxlen=10).add(VALUE),
-        },
-        "transact": {
-            "transfer in one shard": lambda key: kv.transact(function, (key, 1), (key, 2)),
-            "transfer in two shards": lambda key: kv.transact(function, f"from:{key}", f"to:{key}"),
-            "atomic batch": lambda key: kv.mput({f"left:{key}": VALUE, f"right:{key}": VALUE}, atomic=True),
-        },
+    return {
+        "get": kv.get,
+        "put": lambda key: kv.put(key, VALUE),
+        "update": lambda key: kv.update(f"total:{key}", lambda total: total + 1, 0),
+        "lock": async_lock if is_async else lock,
+        "put, take and done": async_job if is_async else job,
+        "stream add": lambda _: kv.stream("events").add(VALUE),
+        "stream add with maxlen": lambda _: kv.stream("recent", maxlen=10).add(VALUE),
+        "transfer in one shard": lambda key: kv.transact(function, (key, 1), (key, 2)),
+        "transfer in two shards": lambda key: kv.transact(function, f"from:{key}", f"to:{key}"),
+        "atomic batch": lambda key: kv.mput({f"left:{key}": VALUE, f"right:{key}": VALUE}, atomic=True),
     }
-    return {name: call for method, calls in needs.items() if hasattr(kv, method) for name, call in calls.items()}
 
 
 def cpu_ms(cluster: LocalCluster) -> float:

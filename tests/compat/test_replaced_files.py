@@ -10,12 +10,11 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 
 import zkv
-from tests.compat.releases import ROOT, extract, is_available
+from tests.compat.releases import LAST, ROOT, extract, is_available
 from tests.process.support import STEADY, WAIT_S, as_flags, command, environment, succeed
 from tests.support.gateway import RawClient
 
 pytestmark = pytest.mark.process
-OLD = "67b0c9e3"
 SCRIPT = "redis.call('rpush', 'list', 'a')\nreturn redis.call('lrange', 'list', 0, -1)"
 
 
@@ -44,9 +43,9 @@ def fetch(port, path):
         return response.read()
 
 
-@pytest.mark.skipif(not is_available(OLD), reason="the release is not available")
-def test_gateway_of_0_5_runs_scripts_with_the_files_of_this_release(tmp_path_factory):
-    site = extract(OLD, tmp_path_factory.mktemp("site"))
+@pytest.mark.skipif(not is_available(LAST), reason="the release is not available")
+def test_gateway_of_the_last_release_runs_scripts_with_the_files_of_this_release(tmp_path_factory):
+    site = extract(LAST, tmp_path_factory.mktemp("site"))
     with (
         zkv.LocalCluster(nodes=1, replicas=1, shards=2, **STEADY) as cluster,
         gateway_client(site, cluster.manager) as ask,
@@ -54,6 +53,33 @@ def test_gateway_of_0_5_runs_scripts_with_the_files_of_this_release(tmp_path_fac
         shutil.rmtree(site / "zkv")
         shutil.copytree(ROOT / "zkv", site / "zkv")
         assert ask("eval", SCRIPT, 0) == [b"a"]
+
+
+@pytest.mark.skipif(not is_available(LAST), reason="the release is not available")
+def test_launcher_of_the_last_release_restarts_todays_processes_with_its_flags(tmp_path_factory):
+    site, run_dir = extract(LAST, tmp_path_factory.mktemp("site")), tmp_path_factory.mktemp("run")
+    place = f"--run-dir={run_dir}"
+    start = "launch", "start", "--detach", "--port=0", place
+    options = "--nodes=2", "--replicas=2", "--shards=2", "--oldest-client=0.1", *as_flags(STEADY)
+    subprocess.run(command(*start, *options), env=environment(PYTHONPATH=str(site)), check=True)
+    try:
+        shutil.rmtree(site / "zkv")
+        shutil.copytree(ROOT / "zkv", site / "zkv")
+        manager = json.loads(succeed("launch", "status", "--json", place))["manager"]["endpoint"]
+        succeed("client", "put", "color", "green", f"--manager={manager}")
+        succeed("launch", "restart", "manager", place)
+        changed = succeed("admin", "set", "--memory-limit=1GiB", "--json", f"--manager={manager}")
+        assert json.loads(changed)["unconfirmed"] == []  # the nodes of the last release have today's fingerprint
+        assert json.loads(succeed("launch", "upgrade", "--json", place))["restarted"] == ["server1", "server2"]
+    finally:
+        succeed("launch", "stop", place)
+
+    succeed(*start)
+    try:
+        manager = json.loads(succeed("launch", "status", "--json", place))["manager"]["endpoint"]
+        assert succeed("client", "get", "color", "--raw", f"--manager={manager}") == "green"
+    finally:
+        succeed("launch", "stop", place)
 
 
 def test_servers_use_no_file_of_the_next_release(tmp_path, tmp_path_factory):

@@ -8,11 +8,10 @@ from contextlib import contextmanager
 import pytest
 
 import zkv
-from tests.compat.releases import ROOT, UPGRADABLE, extract, is_available
+from tests.compat.releases import LAST, ROOT, extract, is_available
 from tests.process.support import STEADY, WAIT_S, environment, eventually
 
 pytestmark = pytest.mark.process
-WITH_WORKERS = sorted({"67b0c9e3", "e4306bde", *(commit for commit in UPGRADABLE if UPGRADABLE[commit] >= "0.5")})
 EMPTY = {"ready": 0, "delayed": 0, "taken": 0, "dead": 0}
 MODULE = """\
 import os
@@ -23,7 +22,7 @@ def plain(job):
     if job.value == "raises":
         raise KeyError
     if job.value == "imports":
-        import zkv.monitor
+        from zkv import LocalCluster
 
 async def awaiting(job):
     plain(job)
@@ -95,9 +94,8 @@ def working(cluster, jobs, site, function="plain"):
 
 
 @pytest.mark.parametrize("function", ["plain", "awaiting --concurrency 4"])
-@pytest.mark.parametrize("commit", WITH_WORKERS)
-def test_worker_of_release_continues_with_todays_children(cluster, jobs, site, commit, function):
-    install(site, commit)
+def test_worker_of_the_last_release_continues_with_todays_children(cluster, jobs, site, function):
+    install(site, LAST)
     with working(cluster, jobs, site, function):
         install(site)
         for value in ("crashes", "good", "raises", "good"):
@@ -126,15 +124,13 @@ def test_worker_waits_for_a_package_that_is_half_installed(cluster, jobs, site):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("change", ["other protocol", "earlier release", "removed"])
+@pytest.mark.parametrize("change", ["other protocol", "removed"])
 def test_worker_whose_children_cannot_serve_it_gives_its_job_back_and_exits(cluster, jobs, site, change):
     install(site)
     with working(cluster, jobs, site) as worker:
         if change == "other protocol":
             install_next_release(site)
             edit(site / "zkv/worker/messages.py", "PROTOCOL: Final = ", "PROTOCOL: Final = 1 + ")
-        elif change == "earlier release":
-            install(site, WITH_WORKERS[0])
         else:
             shutil.rmtree(site / "zkv")
             (site / "zkv.py").touch()  # hides the package that runs these tests

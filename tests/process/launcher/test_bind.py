@@ -205,15 +205,14 @@ def test_error_names_the_port_that_is_not_published(container):
         eventually(lambda: "through tcp://localhost:556" in error_of_put(), "the error names the port")
 
 
-@pytest.mark.parametrize("commit", releases.UPGRADABLE)
-def test_client_of_a_release_works_from_a_neighbour(container, commit):
-    if not releases.is_available(commit):
+def test_client_of_the_last_release_works_from_a_neighbour(container):
+    if not releases.is_available(releases.LAST):
         pytest.skip("the release is not in this clone")
     container.start("--bind=0.0.0.0", "--insecure")
     program = f"import zkv\nwith zkv.Client({container.manager!r}, 30) as kv: kv.put('a', 1); print(kv.get('a'))"
     done = subprocess.run(
         container.network.command(NEIGHBOUR, [sys.executable, "-c", program]),
-        cwd=releases.source_of(commit),
+        cwd=releases.source_of(releases.LAST),
         capture_output=True,
         text=True,
     )

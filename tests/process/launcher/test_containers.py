@@ -132,8 +132,3 @@ def test_each_health_check_of_a_compose_file_has_a_start_period(file):
     own_checks = [check for check in checks if "test" in check]
     assert own_checks
     assert all("start_period" in check for check in own_checks)
-
-
-def test_containerfile_at_its_earlier_place_is_a_copy():
-    """A symbolic link would be a text file in a checkout on Windows."""
-    assert (ROOT / "launch/kubernetes/Containerfile").read_text() == (FOLDER / "Containerfile").read_text()

@@ -106,7 +106,7 @@ def _confirm_lower_limit(
 
 def _confirm_eviction(status: Mapping[str, Any], *, yes: bool, json_: bool) -> None:
     """Ask before the cluster's eviction policy makes a namespace that is over its quota lose keys."""
-    for row in status.get("namespaces", ()):
+    for row in status["namespaces"]:
         if row["eviction"] is None and (row["bytes"] or 0) > row["quota_bytes"]:
             warning = f"the namespace {row['name']} is over its quota, and would evict keys"
             confirm_or_refuse(warning, yes=yes, json_=json_)

@@ -100,8 +100,6 @@ def adopt_shards(
                 f"cannot ask for confirmation: pass --yes to adopt these copies in the cluster at {manager}"
             )
         confirm_or_exit(f"Adopt these copies in the cluster at {manager}?", yes=yes)
-        if link.adopt(numbers, node, dry_run=True) != copies:  # a manager of zkv 0.5 does not check this
-            raise UsageError("the copies have changed since they were listed: run the command again")
         with reporting_change(len(numbers), "shard", "adopted", json_):
             link.adopt(numbers, node, confirmed=copies)
     text = f"{counted(len(numbers), 'shard')} adopted: {spans(numbers)}"
@@ -145,7 +143,7 @@ def reset_shards(
     with open_admin_link(manager, timeout) as link:
         current = link.map()
         status = link.status()
-        starting = status.get("starting_nodes", [])
+        starting = status["starting_nodes"]
         lost = lost_shards(current, starting)
         wait = f": wait for {join_names(starting)} to start" if starting else ""
         numbers = lost if all_lost else _parse_shards(shards)

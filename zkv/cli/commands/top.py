@@ -85,9 +85,8 @@ def read_top(link: AdminLink, limit: int, timeout_s: float) -> dict[str, Any]:
 
     status = link.status()
     reports = usage_reports(wait_for_census(link, status, timeout_s))
-    if not any(reports.values()):
-        why = "the nodes run an earlier release and need an upgrade" if reports else "no node replied"
-        raise Unavailable(f"cannot list the keys, because {why}")
+    if not reports:
+        raise Unavailable("cannot list the keys, because no node replied")
     return combine_usage(status, reports, min(limit, REPORTED_KEYS), limit)
 
 

@@ -145,7 +145,7 @@ class Agent:
     def on_closed(self) -> None:
         pass  # `run` returns once the pipes are closed
 
-    def on_begin(self, directory: str, retired: list[str], address: str, hosts: Sequence[str] = ()) -> None:
+    def on_begin(self, directory: str, retired: list[str], address: str, hosts: Sequence[str]) -> None:
         """Set up the agent's directory, adopt the processes running there, and report that the machine is ready.
 
         `directory` is "" unless processes are persistent. `retired` lists the directories of discarded clusters, whose
