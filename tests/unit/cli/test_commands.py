@@ -42,7 +42,7 @@ def command(name: str) -> click.Command:
 def test_program_help_prints_examples_verbatim(name: str) -> None:
     result = CliRunner().invoke(command(name), ["--help-all" if command(name).brief else "--help"])
     assert result.exit_code == 0
-    assert f"  zkv-{name} " in command(name).epilog
+    assert ("  zkv get " if name == "client" else f"  zkv {name} ") in command(name).epilog
     assert command(name).epilog in result.output  # not reflowed; test_help.py checks the text
 
 

@@ -45,8 +45,8 @@ def all_paths(*path):
             yield from all_paths(*path, name)
 
 
-def run(line):
-    return CliRunner().invoke(main, line, prog_name="zkv")
+def run(line, program="zkv"):
+    return CliRunner().invoke(main, line, prog_name=program)
 
 
 def test_commands_are_the_objects_of_the_other_programs():
