@@ -5,7 +5,7 @@
     │   ├── SettingError               a setting is out of range or conflicts with another
     │   ├── TooLarge                   a key, a value, a sum or a transaction exceeds its limit
     │   ├── AccessDenied               the secret is missing or wrong, or does not permit the request
-    │   ├── Unsupported                the cluster lacks a feature that the call needs; upgrade the cluster
+    │   ├── Unsupported                the releases of the client and the cluster are too far apart
     │   └── AdminRefused               the manager rejected a request, for example to drain a node
     ├── WrongType (also TypeError)     the stored value has the wrong type for the operation or for this client
     ├── Unavailable                    the cluster cannot serve the request now; a later retry may succeed
@@ -137,9 +137,9 @@ class AccessDenied(UsageError):
 
 
 class Unsupported(UsageError):
-    """The call needs a feature that the cluster has not enabled, or the cluster does not speak this client's protocol.
+    """The releases of the client and the cluster are too far apart, or they speak different protocols.
 
-    The message names the feature or the protocol. Retrying does not help until the cluster is upgraded.
+    The message says what to upgrade. Retrying does not help until that is done.
     """
 
 

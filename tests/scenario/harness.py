@@ -36,7 +36,8 @@ from tests.scenario.parts import (
     T,
     split_names,
 )
-from zkv.core import features, operations
+from zkv import __version__
+from zkv.core import cluster_version, operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.node.invariants import check_node
@@ -121,7 +122,8 @@ class Bench:
 
     def _welcome(self) -> bytes:
         cluster_ms = 0 if self.timeless else self.cluster_ms
-        settings = self.settings.to_wire() | features.as_setting(features.SUPPORTED)
+        settings = self.settings.to_wire() | cluster_version.as_settings(cluster_version.CURRENT)
+        settings[cluster_version.MANAGER_RELEASE] = __version__
         body = [settings, "tcp://m:1", "tcp://m:2", self.manager_boot, cluster_ms]
         return wire.encode(wire.WELCOME, CLUSTER, self.manager_boot, 0, 0, body)
 

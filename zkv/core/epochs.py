@@ -40,7 +40,7 @@ RECENT_EPOCHS: Final = 60
 even, because `first_counter` recognises the minute of an epoch by its parity.
 """
 COUNTER_BASE: Final = 2**39
-"""The lowest counter. Earlier releases start at 0, so a watch token shows which kind of release has issued it."""
+"""The lowest counter of a new primary. Stored versions and watch tokens can have lower ones."""
 COUNTER_LIMIT: Final = COUNTER_MASK - 2**32
 """Counter at which a primary stops accepting writes. The rest is reserved for deleting expired and evicted entries."""
 COUNTER_RENEW_AT: Final = COUNTER_LIMIT - 2**36

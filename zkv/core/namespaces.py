@@ -12,7 +12,7 @@ former, and nothing selects the latter. A tuple key has the prefix of its namesp
 invariants hold for partitions, except that the bare `keys.TUPLE_PREFIX` selects the tuple keys of all namespaces.
 
 A name that begins with text in braces, its *tag*, names a *one-shard namespace*: only the tag of its keys is hashed
-(`zkv.core.shardmap.shard_of`). Releases before 0.4 allow no braces in a name, so none of their keys has a tag.
+(`zkv.core.shardmap.shard_of`).
 """
 
 from __future__ import annotations

@@ -406,10 +406,7 @@ _DISK_MEMBER_FIELDS: Final = Member._fields.index("host")
 _DEFAULT_EXTRAS: Final = Shard(0, 0, ())[3:]
 """The default learners, wait list, creation epoch and `withheld` flag of a shard. Defaults are not sent."""
 _TIMERS_MARK: Final = 0
-"""Begins the row with the timers in the table of replica lists. No boot id is 0, and no shard refers to that row.
-
-Clients of earlier releases ignore such a row, whereas they would refuse a map with another field.
-"""
+"""Begins the row with the timers in the table of replica lists. No boot id is 0, and no shard refers to that row."""
 
 
 def _encode_members(members: Iterable[Member]) -> list[list[Any]]:

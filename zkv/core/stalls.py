@@ -35,7 +35,6 @@ USERS: Final = "users"
 SYNC: Final = "sync"
 READ: Final = "read"
 SILENT: Final = "silent"
-FEATURES: Final = "features"
 
 DESCRIPTIONS: Final = {
     LEASE: "it has had no valid lease from {peer} for {duration}",
@@ -49,7 +48,6 @@ DESCRIPTIONS: Final = {
     SYNC: "syncs of its disk have been hanging or slow for {duration}",
     READ: "no read of a value from its disk has finished for {duration}",
     SILENT: "it has sent no heartbeat for {duration}, but is not marked down yet",
-    FEATURES: "features have not been enabled for {duration} because it may lack them, so calls that need them fail",
 }
 """The causes of stalls. Their names are sent to the manager, and appear in JSON and in metrics."""
 REPLICATION_CAUSES: Final = (LEASE, STREAM, TAKEOVER)

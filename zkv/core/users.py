@@ -6,7 +6,7 @@ two managers have added the same name, the user that was added later replaces th
 
 The packed form is stored, by the manager and by the nodes:
 
-    [1, [[name, id, version, added, grants], …], [[name, id, version, added], …], [shared secrets are on, version]]
+    [2, [[name, id, version, added, grants], …], [[name, id, version, added], …], [shared secrets are on, version]]
 
 The fields are the format, the users, the removals and one setting. The grants are `[[namespace, may write], …]`.
 """
@@ -25,10 +25,9 @@ from zkv.core.locations import NAME, NAMESPACE
 from zkv.core.namespaces import is_one_shard
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import SHARED, UNIDENTIFIED
+from zkv.migrations import old_formats
 
 FORMAT: Final = 2
-FORMAT_WITHOUT_TAGS: Final = 1
-"""The format of a table that grants no one-shard namespace. zkv 0.3 reads only this one."""
 UNNAMED: Final = ""
 """In grants, the namespace of the keys that have none."""
 MAX_USERS: Final = 4096
@@ -98,10 +97,11 @@ class UserTable:
     @cached_property
     def packed(self) -> bytes:
         """The stored form. Equal tables have the same."""
+        return self._pack(FORMAT)
+
+    def _pack(self, first: int) -> bytes:
         setting = self.shared_secrets, self.shared_version
-        has_tags = any(is_one_shard(namespace) for user in self.users.values() for namespace in user.grants)
-        number = FORMAT if has_tags else FORMAT_WITHOUT_TAGS
-        return wire.pack((number, self._rows, sorted(self.removed.values()), setting))
+        return wire.pack((first, self._rows, sorted(self.removed.values()), setting))
 
     @cached_property
     def _rows(self) -> list[tuple[Any, ...]]:
@@ -115,7 +115,11 @@ class UserTable:
     @cached_property
     def digest(self) -> int:
         """A number that identifies the content. It is 0 for a cluster that has never changed its table."""
-        return 0 if self == UserTable() else 1 + (xxhash.xxh3_64_intdigest(self.packed) >> 2)
+        if self == UserTable():
+            return 0
+        has_tags = any(is_one_shard(namespace) for user in self.users.values() for namespace in user.grants)
+        prefix = old_formats.users_digest_prefix(has_one_shard_grants=has_tags)
+        return 1 + (xxhash.xxh3_64_intdigest(self._pack(prefix)) >> 2)
 
     def with_user(self, user: User) -> UserTable:
         """Return the table with a new or changed user."""
@@ -141,7 +145,7 @@ class UserTable:
     def unpacked(cls, packed: bytes) -> UserTable:
         """Return the table that has this stored form. Raises `NewerFormat`, or another of `wire.UNPARSABLE`."""
         number, *parts = wire.unpack_foreign(packed)
-        if number not in (FORMAT_WITHOUT_TAGS, FORMAT):
+        if old_formats.users_format(number) != FORMAT:
             error = NewerFormat if wire.number(number) > FORMAT else wire.Malformed
             raise error(f"the table of users has format {number}, but this version of zkv reads format {FORMAT}")
         rows, removed, (shared_secrets, shared_version) = parts

@@ -1,7 +1,7 @@
 """Restarts the processes of a running cluster one at a time, so that they run the installed version of zkv.
 
-The procedure runs in the command's process and sends the launcher only requests that it understands, because the
-launcher itself may still run zkv 0.1. Managers come first, because an old manager would not enable new features.
+The procedure runs in the command's process, because the launcher keeps running the release with which it was started.
+Managers come first, because only a new manager raises the cluster version (`zkv.core.cluster_version`).
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from zkv import __version__
-from zkv.core.features import UNANNOUNCED_VERSION
+from zkv.core import cluster_version
 from zkv.core.manager.admin.health import health_apart_from_memory, shown_health
 from zkv.core.shardmap import UP
-from zkv.errors import LaunchError, ManagerUnreachable
+from zkv.errors import LaunchError, ManagerUnreachable, Unsupported
 from zkv.launcher.control.channel import call
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.spec import BACKUP, MANAGER
@@ -54,10 +54,14 @@ class RollingUpgrade:
         """Restart every process that runs another version, or all with `force`. Return the cluster's final status.
 
         Raises LaunchError as soon as the cluster fails to become healthy, without restarting the remaining processes.
+        Raises Unsupported, before it restarts any, if the cluster's release is too old.
         """
+        _check_releases(self._link.status())
         self._resume()
-        status = self._await_health()
-        versions = {standby["version"] for standby in self._link.standbys(status)} | {_version_of(status)}
+        self._await_health()
+        status = self._await_versions()
+        _check_releases(status)
+        versions = {standby["version"] for standby in self._link.standbys(status)} | {status["version"]}
         if force or versions != {__version__}:
             self._restart_managers()
         status = self._await_versions()
@@ -67,11 +71,11 @@ class RollingUpgrade:
                 self._restart_node(node["name"])
         if self.restarted:
             self._restart_backups()
-        with suppress(LaunchError):  # a member that this launcher did not start may block a feature
-            self._wait("features", lambda: not self._link.status()["features"]["pending"], _ANNOUNCE_S)
+        with suppress(LaunchError):  # a member that this launcher did not start may hold the version back
+            self._wait("the cluster version", lambda: _is_current(self._link.status()), _ANNOUNCE_S)
         status = self._link.status()
-        if status["features"]["pending"] and not status["features"]["blocked_by"]:
-            raise LaunchError("all nodes are upgraded, but the manager has not enabled the new features yet")
+        if not _is_current(status) and not status["held_back_by"]:
+            raise LaunchError("all nodes are upgraded, but the manager has not raised the cluster version yet")
         return status
 
     def _resume(self) -> None:
@@ -90,7 +94,7 @@ class RollingUpgrade:
         if managers is None:
             self.current = MANAGER
             self._request(do="restart", name=MANAGER)
-            self._finish(MANAGER, _version_of(self._await_health()))
+            self._finish(MANAGER, self._await_health()["version"])
             return
         # On other machines, the launcher replaces each manager that exits.
         for manager in [manager for manager in managers if manager["up"]]:
@@ -99,7 +103,7 @@ class RollingUpgrade:
             self._await_replacement(manager, sum(manager["up"] for manager in managers))
             self._await_health()
             self._finish(manager["name"], __version__)
-        self._check_version(MANAGER, _version_of(self._await_health()))
+        self._check_version(MANAGER, self._await_health()["version"])
 
     def _await_replacement(self, manager: Row, count: int) -> None:
         def is_replaced() -> bool:
@@ -111,7 +115,7 @@ class RollingUpgrade:
         self._wait(f"the replacement of {manager['name']}", is_replaced)
 
     def _restart_backups(self) -> None:
-        """Restart the backup process, if there is one, because an old release may not dump all data of a new one."""
+        """Restart the backup process, if there is one, so that it can dump all data of this release."""
         old = self._launcher_status().get(BACKUP)
         if old is not None:
             self._request(do="restart-backups")
@@ -227,5 +231,12 @@ class RollingUpgrade:
         return call(self._run_dir, request, timeout_s=wait_s)
 
 
-def _version_of(status: Row) -> str:
-    return str(status.get("version", UNANNOUNCED_VERSION))
+def _is_current(status: Row) -> bool:
+    return bool(status["cluster_version"] >= cluster_version.CURRENT)
+
+
+def _check_releases(status: Row) -> None:
+    """Raise Unsupported if a node that may be running cannot work with a manager of this release."""
+    releases = [node["version"] for node in status["nodes"] if node["state"] != "dead" and node["version"]]
+    if any(cluster_version.of_release(release) < cluster_version.PREVIOUS for release in releases):
+        raise Unsupported(cluster_version.OLD_CLUSTER)

@@ -124,8 +124,8 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
 def _missing_nodes(status: Mapping[str, Any]) -> list[str]:
     """Return a line for each of the first awaited nodes, and for the missing ones that are not on their way back."""
     stopped = status.get("stopped_nodes", ())
-    starting = {*status["reading"], *status.get("starting_nodes", ()), *(node["name"] for node in stopped)}
-    missing = [node for node in status.get("missing_nodes", ()) if node["name"] not in starting]
+    starting = {*status["reading"], *status["starting_nodes"], *(node["name"] for node in stopped)}
+    missing = [node for node in status["missing_nodes"] if node["name"] not in starting]
     awaited = [
         f"{node['name']} was stopped: the manager waits {node['wait_ms'] / 1000:.0f} s more for it, and then copies "
         f"its {counted(node['shards'], 'shard')} to any other nodes that can take them"
@@ -144,16 +144,16 @@ def _describe_missing(node: Mapping[str, Any]) -> str:
 
 
 def _time_offset(status: Mapping[str, Any]) -> list[str]:
-    """Return a line if cluster time differs from the date. A manager of zkv 0.5 or earlier does not report that."""
-    if not is_notable(status.get("time_offset_s")):
+    """Return a line if cluster time differs from the date."""
+    if not is_notable(status["time_offset_s"]):
         return []
     offset = describe_offset(status["time_offset_s"], "the date on the manager's machine")
     return [f"{offset}: check that date, and {SEE_TROUBLESHOOTING}"]
 
 
 def _gateways(status: Mapping[str, Any]) -> list[str]:
-    """Return a line for each of the first gateways. A manager before release 0.4 knows none."""
-    gateways = status.get("gateways", ())
+    """Return a line for each of the first gateways."""
+    gateways = status["gateways"]
     lines = [
         f"gateway {gateway['address']}: namespace {gateway['namespace']}, zkv {gateway['version']}, "
         f"{counted(gateway['connections'], 'connection')}"
@@ -217,25 +217,24 @@ def _disk_troubles(status: Mapping[str, Any]) -> list[str]:
 
 
 def _versions(status: Mapping[str, Any]) -> list[str]:
-    """Return the version of each process unless all run the manager's, and the features that wait for an upgrade."""
-    from zkv.core.features import UNANNOUNCED_VERSION
+    """Return the release of each process unless all run the manager's, and the nodes that hold the cluster back."""
+    from zkv.core.cluster_version import of_release
     from zkv.core.manager.event_log import join_names
 
-    names: dict[str, list[str]] = {status.get("version", UNANNOUNCED_VERSION): ["manager"]}
+    names: dict[str, list[str]] = {status["version"]: ["manager"]}
     for standby in status.get("standbys", ()):
         names.setdefault(standby["version"], []).append(f"standby {standby['endpoint']}")
     for node in status["nodes"]:
-        # A manager of zkv 0.1 does not know the nodes' versions, and a new one learns them within seconds.
-        if node["state"] != "dead" and node.get("version"):
+        if node["state"] != "dead" and node["version"]:  # a manager that has just started does not know it yet
             names.setdefault(node["version"], []).append(node["name"])
-    if len(names) == 1:
-        return []
-    lines = ["versions: " + "; ".join(f"{as_text(version)} on {join_names(some)}" for version, some in names.items())]
-    features = status.get("features")
-    if features and features["blocked_by"]:
-        pending = ", ".join(features["pending"])
-        blocking = join_names(features["blocked_by"])
-        lines.append(f"features not enabled yet: {pending} (waiting for an upgrade of {blocking})")
+    lines = []
+    if len(names) > 1:
+        releases = (f"{as_text(version)} on {join_names(some)}" for version, some in names.items())
+        lines.append(f"versions: {'; '.join(releases)}")
+    is_upgrading = len(names) > 1 or status["cluster_version"] < of_release(status["version"])
+    if is_upgrading and status["cluster_version"] and status["held_back_by"]:
+        waiting = join_names(status["held_back_by"])
+        lines.append(f"cluster version {status['cluster_version']}: waiting for an upgrade of {waiting}")
     return lines
 
 

@@ -18,7 +18,6 @@ _STEPS: Final = {
     **dict.fromkeys((stalls.FENCED, stalls.EPOCHS, stalls.CLOCK, stalls.USERS), _CHECK_MANAGER),
     **dict.fromkeys((stalls.SYNC, stalls.READ), _CHECK_DISK),
     stalls.SILENT: "check the machine, the network and the log of {node}; the process may be paused",
-    stalls.FEATURES: "start {node} if it is not running, or upgrade it; `zkv status --json` lists the pending features",
 }
 _READ_LOG: Final = "read the log of {node}"
 

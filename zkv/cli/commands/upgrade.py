@@ -14,7 +14,7 @@ from zkv.cli.common.output import echo
 from zkv.cli.common.signals import exit_on_signal
 from zkv.cli.common.times import Time
 from zkv.core.settings import RESET_WARNING
-from zkv.errors import ZkvError
+from zkv.errors import Unsupported, ZkvError
 from zkv.text.render import as_json
 
 EPILOG = """\
@@ -65,6 +65,9 @@ def upgrade(force: bool, timeout_s: float, json_: bool, run_dir: Path | None) ->
         try:
             with exit_on_signal(lambda: report("interrupted")):
                 status = rolling.run(force=force)
+        except Unsupported as error:
+            report(str(error))
+            raise
         except (ZkvError, OSError) as error:
             raise CommandFailure(
                 f"{error}; {report(str(error))}", getattr(error, "exit_status", EXIT_UNAVAILABLE)
@@ -72,14 +75,15 @@ def upgrade(force: bool, timeout_s: float, json_: bool, run_dir: Path | None) ->
     if status["on_loss"] == "reset" and any(node["disk"] for node in status["nodes"]):
         echo(f"Warning: {RESET_WARNING}.", err=True)
     if json_:
-        echo(as_json({"version": __version__, "restarted": rolling.restarted, "features": status["features"]}))
+        versions = {"cluster_version": status["cluster_version"], "held_back_by": status["held_back_by"]}
+        echo(as_json({"version": __version__, "restarted": rolling.restarted, **versions}))
     else:
         echo(_summary(status, restarted=bool(rolling.restarted)))
 
 
 def _summary(status: dict[str, Any], *, restarted: bool) -> str:
     text = f"The managers and nodes of this launcher {'now' if restarted else 'already'} run zkv {__version__}."
-    blocking = status["features"]["blocked_by"]
-    if blocking:
-        text += f" New features stay disabled until these nodes are upgraded, too: {', '.join(blocking)}."
+    if status["held_back_by"]:
+        nodes = ", ".join(status["held_back_by"])
+        text += f" The cluster version stays {status['cluster_version']} until these nodes are upgraded, too: {nodes}."
     return text

@@ -19,7 +19,6 @@ fast_batches        does the same for a call with a few operations
 gathering           runs the single operations of many coroutines as one call
 waits/              the waits that share one long poll to each node
 read_cache          the results of cached reads, and their leases
-feature_gate        holds back operations until their feature is enabled
 liveness            pings the manager and silent nodes
 pending_peers       tracks the peers that owe a reply, and the probes of their ports
 unanswered          fails operations that will get no result

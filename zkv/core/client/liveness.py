@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from typing import Final, TypeGuard
 
+from zkv import __version__
 from zkv.core.client.links import Link
 from zkv.core.client.pending_peers import REPLACED, PendingPeers
 from zkv.core.client.state import ClientState
 from zkv.core.mapsync.follower import Follower
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
-from zkv.core.protocol.messages import Accuse, Hello, MapPull
+from zkv.core.protocol.messages import Accuse, ClientHello, Hello, MapPull
 from zkv.core.shardmap import UP
 
 HELLO_MS: Final = 100.0
@@ -68,7 +69,7 @@ class Liveness:
 
     def _send_hello(self, peer: int) -> None:
         self._expect_reply(peer)
-        self.state.send(peer, Hello(self.state.now_ms))
+        self.state.send(peer, ClientHello(__version__) if peer == MANAGER else Hello(self.state.now_ms))
 
     def ping_manager(self) -> None:
         """Send a HELLO to the manager if one is due."""

@@ -129,10 +129,6 @@ class ClusterClock:
         """Record that cluster time was at most `cluster_ms` when the boot clock showed `then_ms`."""
         self._highest_ms = min(self._highest_ms, cluster_ms - then_ms)
 
-    def waive_bound(self) -> None:
-        """Rely on heartbeats alone, because a member runs a release before 0.4, which reports no upper bound."""
-        self._highest_ms = float("-inf")
-
     def resolve(self, now_ms: float, wall_ms: int, living: Collection[int] | None) -> str | None:
         """Determine cluster time if possible. Call this in each step, after `observe`.
 

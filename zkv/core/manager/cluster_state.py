@@ -75,7 +75,7 @@ class ClusterState:
         """The result of the last evaluation of the members."""
         self.recovery = MapRecovery(self.map, adopted=adopted)
         self.is_relearning = adopted
-        """Whether features, users, policies or the time that the stored state lacked are still to come from nodes."""
+        """Whether users, policies or the time that the stored state lacked are still to come from nodes."""
         self.diverged = DivergedNodes(log)
         self.idle_mode = IdleMode(settings, now_ms)
         self.reports = PrimaryReports(self.map, stored.backfilled, adopted=adopted)
@@ -162,7 +162,7 @@ class ClusterState:
             self.monitor.invalidate()
 
     def finish_relearning(self) -> None:
-        """End `is_relearning` if the users, policies and time are known. Call this once the features are restored."""
+        """End `is_relearning` if the users, policies and time are known. Call this once the releases are known."""
         if self.users.is_decided and self.policies.is_decided and self.clock.is_known:
             self.is_relearning = False
             self.monitor.invalidate()

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from zkv.core.backups import BackupReport
+from zkv.core.cluster_version import UNKNOWN
 from zkv.core.manager.cluster_clock import Anchor
 from zkv.core.quotas import PolicyTable
 from zkv.core.settings import ClusterSettings
@@ -83,8 +84,8 @@ class StoredState:
     """For each shard, the boot ids of the learners whose copy was completed in its current epoch (SAFETY 22)."""
     factors: Mapping[str, float] = field(default_factory=dict)
     """For each node name, the factor by which `shards.memory_pressure` multiplies the weight of that node."""
-    features: frozenset[str] = frozenset()
-    """The enabled features; see `membership.feature_negotiation`."""
+    cluster_version: int = UNKNOWN
+    """See `zkv.core.cluster_version`."""
     anchor: Anchor | None = None
     """Relates cluster time to the manager's clocks. None means that cluster time equals the wall clock."""
     users: UserTable = field(default_factory=UserTable)
@@ -123,7 +124,7 @@ class Persist(NamedTuple):
     backfilled: Mapping[int, frozenset[int]] = {}
     """By shard, additional learners reported as backfilled in the epoch that the shard has after `delta`."""
     factors: Mapping[str, float] | None = None
-    features: frozenset[str] | None = None
+    cluster_version: int | None = None
     anchor: Anchor | None = None
     settings: ClusterSettings | None = None
     users: UserTable | None = None
@@ -145,8 +146,8 @@ def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
         stored = replace(stored, layout=persist.layout)
     if persist.factors is not None:
         stored = replace(stored, factors=dict(persist.factors))
-    if persist.features is not None:
-        stored = replace(stored, features=persist.features)
+    if persist.cluster_version is not None:
+        stored = replace(stored, cluster_version=persist.cluster_version)
     if persist.anchor is not None:
         stored = replace(stored, anchor=persist.anchor)
     if persist.settings is not None:

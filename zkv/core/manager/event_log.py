@@ -43,13 +43,13 @@ KINDS: Final = frozenset(
         "pardoned",  # an "isolated" or "shunned" member is no longer reported as unreachable
         "stop",  # a node stops as planned, has handed over its shards, or is no longer awaited
         "shunned",  # a member is excluded from being primary because clients cannot reach it
-        "features",
+        "version",  # the cluster version has risen
         "settings",  # an operator has changed them
         "users",
         "quota",  # the policy of a namespace has changed, or the namespace refuses writes
         "backup",  # automatic backups work, have ended, or keep a backup from before a loss of data
         "backup_failed",
-        "protocol",  # a peer with another protocol version was refused
+        "protocol",  # a peer with another protocol version, or a member whose release is too old, was refused
         "disk",
         "flush",  # reported by the command, as is "load"
         "load",

@@ -6,9 +6,10 @@ after all frames of the step. A frame that is malformed or not allowed is answer
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
-from zkv.core import features
+from zkv.core import cluster_version
 from zkv.core.epochs import COUNTER_RENEW_AT
 from zkv.core.manager.admin.bulk_changes import RECORD
 from zkv.core.manager.admin.commands import execute
@@ -19,8 +20,8 @@ from zkv.core.manager.idle_mode import PASSIVE_KINDS
 from zkv.core.manager.membership.admission import FrameRefused, JoinPostponed, admit, check_local
 from zkv.core.manager.membership.blocked_ports import BlockedPorts
 from zkv.core.manager.membership.disk_reports import DiskReports
-from zkv.core.manager.membership.feature_negotiation import FeatureNegotiation, Release
 from zkv.core.manager.membership.machines import Machines
+from zkv.core.manager.membership.releases import Releases, check_client_release
 from zkv.core.manager.outbox import Outbox
 from zkv.core.manager.state.map_adoption import MapAdoption
 from zkv.core.protocol import wire
@@ -39,6 +40,7 @@ from zkv.core.protocol.messages import (
     ActiveAck,
     Admin,
     Announcement,
+    ClientHello,
     Dead,
     DeadAck,
     Filled,
@@ -61,6 +63,7 @@ from zkv.core.shardmap import is_large
 from zkv.core.stalls import Stall
 from zkv.core.transport.fragments import Fragments
 from zkv.core.users import UserTable
+from zkv.migrations import release_0_7
 
 _FIRST_CONTACT: Final = frozenset(
     (wire.JOIN, wire.HELLO, wire.MAP_PULL, wire.STATUS_PULL, wire.DEAD, wire.ADMIN, wire.LEADER_PULL)
@@ -81,14 +84,14 @@ class FrameHandler:
         boot: int,
         outbox: Outbox,
         adoption: MapAdoption,
-        features: FeatureNegotiation,
+        releases: Releases,
         disks: DiskReports,
         local_stack: int | None,
     ) -> None:
         self._boot = boot
         self._outbox = outbox
         self._adoption = adoption
-        self._features = features
+        self._releases = releases
         self._disks = disks
         self._local_stack = local_stack
         self._machines = Machines()
@@ -153,6 +156,8 @@ class FrameHandler:
         boot = header.sender
         roster = state.roster
         outbox = self._outbox
+        if boot in roster.members:
+            self._releases.check_member(roster.members[boot], roster.awake_ms)
         if header.kind not in PASSIVE_KINDS:
             state.idle_mode.record_activity(state.now_ms)
         roster.record_frame(boot)
@@ -230,7 +235,7 @@ class FrameHandler:
         is_valid = message.shard < len(shard_map.shards) and shard_map.descends_from(header.map_version)
         if is_valid and header.sender in shard_map.members:
             primary = shard_map.shards[message.shard].primary
-            self._outbox.reply(self._features.route_to(primary), primary, message)
+            self._outbox.reply(self._releases.route_to(primary), primary, message)
 
     def _on_join(self, state: ClusterState, route: bytes, header: Header, request: Join) -> None:
         """Admit a node, or record its progress if it is still replaying its WAL."""
@@ -239,12 +244,12 @@ class FrameHandler:
         if request.reading is not None:
             state.losses.disk_rejoin.record_reading(boot, request, roster.awake_ms)
             return
-        release = Release.announced(request.version, request.features, features.enabled_in(request.settings or {}))
-        if boot not in roster.members:
+        remembered = cluster_version.in_settings(request.settings or {})
+        if boot in roster.members:
+            self._record_release(state, route, boot, request.version, remembered)
+        else:
             check_local(request, self._local_stack)
-            self._features.check_join(
-                release, has_users=bool(state.users.table.digest), has_policies=bool(state.policies.table.digest)
-            )
+            self._releases.check_join(request.version)
         if request.crashed is not None:
             roster.absences.record_return(request.formers or (), has_crashed=request.crashed)
         try:
@@ -253,69 +258,79 @@ class FrameHandler:
             return
         if request.machine:
             roster.set_host(boot, self._machines.host_of(request.machine, roster.members[boot].host))
-        self._features.record(boot, route, release)
+        self._releases.record(boot, route, request.version, remembered)
         if not state.diverged.is_compared(boot):  # such a node offers its copies again when it has installed the map
             state.losses.disk_rejoin.claim(boot, request, roster.awake_ms)
             state.losses.stale_offers.record(boot, header.map_version, request.stale or ())
         for former in request.formers or ():
             state.recovery.record_known_map(former)  # the node has recovered the map of that earlier process
         self._welcome(state, route, header, request.sent_ms)
-        if state.policies.table.digest and features.QUOTAS in release.features:
+        if state.policies.table.digest:
             self._outbox.reply_deferred(route, boot, Policies)  # it should have them before it becomes a primary
+
+    def _record_release(
+        self, state: ClusterState, route: bytes, boot: int, release: str | None, remembered: int
+    ) -> None:
+        """Record the release that a member has announced. Raises `FrameRefused` if it is too old."""
+        self._releases.record(boot, route, release, remembered)
+        self._releases.check_member(state.roster.members[boot], state.roster.awake_ms)
 
     def _on_hello(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> None:
         """Welcome a client or a node, which need not be a member."""
         boot = header.sender
-        announcement = None
-        try:
-            if type(wire.decode_body(frame)) is list:  # a node of zkv 0.1 sends only a number
-                announcement = read(Announcement, frame)
-        except wire.UNPARSABLE:
-            if boot in state.roster.members:  # a client may send any body
-                raise
         if boot in state.roster.members:
+            announcement = read(Announcement, frame)
             self._record_announcement(state, route, header, announcement)
+            sent_ms = announcement.sent_ms
+        else:
+            sent_ms = self._check_stranger(state, header, frame)
         needs_whole_map = state.map.version != 0 and header.map_version == 0
         if needs_whole_map and not self._outbox.allow_repeat((route, boot), state.now_ms):
             return
-        sent_ms = announcement.sent_ms if announcement else None
         self._welcome(state, route, header, sent_ms, header.map_version)
 
+    def _check_stranger(self, state: ClusterState, header: Header, frame: bytes) -> float | None:
+        """Check the HELLO of a process that is not a member, and return the time to echo if it is a node.
+
+        Raises `FrameRefused` if a client is too old for the cluster, or the cluster for a new client.
+        """
+        release = release_0_7.RELEASE
+        with suppress(*wire.UNPARSABLE):  # a client may send any body
+            if type(wire.decode_body(frame)) is list:
+                return read(Announcement, frame).sent_ms
+            release = read(ClientHello, frame).release
+        check_client_release(release)
+        if not (header.map_version or state.recovery.is_done):
+            outdated = self._releases.describe_outdated(state.roster.members, state.roster.awake_ms)
+            if outdated:
+                raise FrameRefused(wire.UNSUPPORTED, outdated)
+        return None
+
     def _record_announcement(
-        self, state: ClusterState, route: bytes, header: Header, announcement: Announcement | None
+        self, state: ClusterState, route: bytes, header: Header, announcement: Announcement
     ) -> None:
         """Record the release, disk, stalls, memory, users, policies and time in a member's HELLO."""
         member = state.roster.members[header.sender]
+        remembered = announcement.cluster_version
+        if remembered is None:
+            remembered = release_0_7.version_with(announcement.enabled)
+        self._record_release(state, route, member.boot, announcement.version, remembered)
         is_recent = header.target == self._boot
-        if announcement is None or announcement.sent_ms is None:
-            state.clock.waive_bound()
-        else:
-            bound = announcement.time_bound
-            if bound is not None and bound.manager_boot == self._boot:  # it refers to this manager's boot clock
-                state.clock.record_bound(bound.cluster_ms, bound.manager_ms)
-        if announcement is None:
-            self._features.record(member.boot, route, Release.announced(None, None))
-            state.memory.settings[member.boot] = None
-            state.users.record(member.boot, None, is_recent=is_recent)
-            state.policies.record(member.boot, None, is_recent=is_recent)
-            return
-        version, supported, disk_trouble, enabled, memory, settings, users, _, _, stalls, *_ = announcement
-        self._features.record(member.boot, route, Release.announced(version, supported, enabled))
+        bound = announcement.time_bound
+        if bound is not None and bound.manager_boot == self._boot:  # it refers to this manager's boot clock
+            state.clock.record_bound(bound.cluster_ms, bound.manager_ms)
         # The report can come from the very step whose map the node then fails to log.
-        self._disks.record(member, disk_trouble, state.map.version_before(header.map_version))
+        self._disks.record(member, announcement.disk_error, state.map.version_before(header.map_version))
         self.blocked_ports.record(member.boot, route, announcement.unconnected or (), state.now_ms)
-        reported_stalls = list(map(Stall, *stalls)) if stalls else ()
+        reported_stalls = list(map(Stall, *announcement.stalls)) if announcement.stalls else ()
         state.monitor.stalls.record(member.boot, reported_stalls)
-        state.memory.record(member.boot, memory)
+        state.memory.record(member.boot, announcement.memory)
         state.balancing.outliers.record(member.boot, announcement.outliers)
         state.balancing.record_dump(member.boot, is_dumped=bool(announcement.is_dumped))
-        state.memory.settings[member.boot] = settings
-        if state.users.record(member.boot, users, is_recent=is_recent):
+        state.memory.settings[member.boot] = announcement.settings
+        if state.users.record(member.boot, announcement.users or 0, is_recent=is_recent):
             self._outbox.reply_deferred(route, member.boot, Users)
-        policies = None  # its release has no table of policies
-        if features.QUOTAS in supported:
-            policies = announcement.policies or 0
-        if state.policies.record(member.boot, policies, is_recent=is_recent):
+        if state.policies.record(member.boot, announcement.policies or 0, is_recent=is_recent):
             self._outbox.reply_deferred(route, member.boot, Policies)
 
     def _welcome(

@@ -11,7 +11,7 @@ No reply therefore shows a state that a crash could undo.
 
 Only what a restarted manager needs is durable (`StoredState`): the cluster's id and settings, the map with its members,
 the learners reported as backfilled (one may hold the last copy of a shard), the placement file, the weight factors, the
-enabled features, the users, the policies of namespaces, the anchor of cluster time, the reports of automatic backups,
+cluster version, the users, the policies of namespaces, the anchor of cluster time, the reports of automatic backups,
 the planned stops, and the events.
 
 The stored state may be stale, damaged or missing, so the manager changes nothing until it has heard from the members
@@ -22,9 +22,11 @@ adopt that of a cluster that it does not know.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, Final
 
-from zkv.core import features, users
+from zkv import __version__
+from zkv.core import cluster_version, users
 from zkv.core.dates import TimeAndDate
 from zkv.core.endpoints import LOCAL_NODES
 from zkv.core.manager.admin.full_nodes import explain_full_nodes
@@ -40,8 +42,8 @@ from zkv.core.manager.frame_handler import FrameHandler
 from zkv.core.manager.idle_mode import IdleMode
 from zkv.core.manager.map_builder import MapBuilder
 from zkv.core.manager.membership.disk_reports import DiskReports
-from zkv.core.manager.membership.feature_negotiation import FeatureNegotiation
 from zkv.core.manager.membership.foreign_nodes import CLAIM_MS, ForeignNodes
+from zkv.core.manager.membership.releases import Releases
 from zkv.core.manager.membership.roster import Roster
 from zkv.core.manager.membership.user_sync import UserSync
 from zkv.core.manager.outbox import Message, Outbox
@@ -57,6 +59,7 @@ from zkv.core.protocol.messages import Policies, Status, Users, Welcome
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
 from zkv.core.text import short_version
+from zkv.migrations import release_0_7
 
 _HEARTBEAT: Final = bytes((wire.HEARTBEAT,))
 
@@ -110,14 +113,14 @@ class Manager:
         """The highest version of any map that was replaced with a member's."""
 
         self.log = EventLog(stored.events if stored else ())
-        self._features = FeatureNegotiation(stored.features if stored else frozenset(), self.log)
+        self._releases = Releases(stored.cluster_version if stored else cluster_version.UNKNOWN, self.log)
         self._disks = DiskReports(self.log)
         has_cluster = stored is not None and stored.map.version != 0
         wait_ms = 0.0 if founding or has_cluster else CLAIM_MS
         self._foreign = ForeignNodes(boot, self.log, form_after_ms=now_ms + wait_ms)
         self._outbox = Outbox(boot)
-        adoption = MapAdoption(boot, self._foreign, self._features, self._outbox, self._adopt, founding=founding)
-        self._frames = FrameHandler(boot, self._outbox, adoption, self._features, self._disks, local_stack)
+        adoption = MapAdoption(boot, self._foreign, self._outbox, self._adopt, founding=founding)
+        self._frames = FrameHandler(boot, self._outbox, adoption, self._releases, self._disks, local_stack)
 
         self._unamended = stored.settings if stored else settings
         initial = amend(stored or StoredState(cluster, settings, ShardMap.empty(cluster)))
@@ -144,13 +147,14 @@ class Manager:
     def _adopt(self, stored: StoredState) -> None:
         """Replace the state with `stored`, whose map came from a member."""
         self._replaced_version = max(self._replaced_version, self.map.version, self.state.diverged.highest_version)
+        self._releases.restore(stored.cluster_version)
+        stored = replace(stored, cluster_version=self._releases.version)
         recovered = stored.settings
         if not (self.map.version and self.recovery.is_done):  # later, it could undo what an operator has set since
             stored = self._amend(stored)
         self._load(stored, self.state.now_ms, is_new=False, adopted=True)
         self._log_amendment(recovered)
         self._unstored = stored
-        self._features.enabled = stored.features
         if stored.layout:
             self.placement.offer(stored.layout)
 
@@ -215,16 +219,9 @@ class Manager:
         if persist.delta is not None:
             state.apply(persist.delta)
         if is_tick:
-            self._update_stalls()
+            state.monitor.stalls.update(state.map, self.slow_disk_ms)
             state.track_health()
         return self._effects(persist)
-
-    def _update_stalls(self) -> None:
-        """Update the stalls. While the cluster starts, it is normal that features wait for its nodes."""
-        state = self.state
-        has_started = state.recovery.is_done and not state.losses.starting.shards
-        delaying = self._features.delaying(state.roster.members) if has_started else ()
-        state.monitor.stalls.update(state.map, delaying, self.slow_disk_ms)
 
     def _can_wait_for_beacon(self, frames: Sequence[tuple[bytes, bytes]]) -> bool:
         """Return whether a step has only recorded replies to an idle beacon, which the next beacon's step evaluates."""
@@ -253,6 +250,8 @@ class Manager:
         factors = None
         if is_tick:
             factors = state.update_pressure()
+        if not state.recovery.is_done:
+            state.recovery.is_held = self._may_have_outdated_members()
         delta = self._next_delta()
         if delta is not None:
             state.departures.update(state.map.members, state.roster.members)
@@ -261,18 +260,14 @@ class Manager:
         is_review_due = delta is not None or (is_tick and state.map.version != 0)
         # Only a map that is known to be the newest lists every member.
         knows_members = state.recovery.is_done and is_review_due
-        enabled = None
         if knows_members:
-            enabled = self._features.advance(state.roster.members)
+            self._releases.advance(state.roster.members)
         if knows_members and state.map.version:
-            delta = self._with_timers(delta)
-        state.users.is_enabled = features.USERS in self._features.enabled
-        state.users.allows_one_shard = features.ONE_SHARD in self._features.enabled
-        state.policies.is_enabled = features.QUOTAS in self._features.enabled
+            delta = state.timers.extend(delta, state.map, state.roster.awake_ms)
         if state.map.version and state.recovery.is_done and not state.awaits_users():
             state.users.decide(state.roster.members)
             state.policies.decide(state.roster.members)
-        if state.is_relearning and knows_members and self._features.knows_releases(state.roster.members):
+        if state.is_relearning and knows_members and self._releases.knows_releases(state.roster.members):
             state.finish_relearning()
         anchor = state.clock.renew_anchor(state.now_ms, wall_ms)
         return Persist(
@@ -280,7 +275,7 @@ class Manager:
             layout=layout,
             backfilled=backfilled,
             factors=factors,
-            features=enabled,
+            cluster_version=self._releases.take_changed(),
             anchor=anchor,
             settings=state.take_changed_settings(),
             users=state.users.take_changed(),
@@ -290,14 +285,12 @@ class Manager:
             stops=state.stops.take_changed(),
         )
 
-    def _with_timers(self, delta: Delta | None) -> Delta | None:
-        """Add a change of the timers to this step's change of the map, if one is due and every member supports it."""
-        state = self.state
-        if features.MAP_TIMERS in self._features.enabled:
-            return state.timers.extend(delta, state.map, state.roster.awake_ms)
-        if not self._features.is_undecided(state.roster.members):
-            state.timers.log_delay()
-        return delta
+    def _may_have_outdated_members(self) -> bool:
+        """Return whether a running member is too old for this manager, or may still turn out to be."""
+        roster = self.roster
+        if self._releases.version == cluster_version.UNKNOWN and not self._releases.knows_releases(roster.members):
+            return True
+        return self._releases.describe_outdated(roster.members, roster.awake_ms) is not None
 
     def _next_delta(self) -> Delta | None:
         """Return this step's change of the map. The simulator overrides this to add random changes."""
@@ -326,8 +319,8 @@ class Manager:
                 self._beacons.send_now()  # it ends idle mode, and starts the new interval
         if persist.users is not None:
             self._beacons.send_now()  # it shows the new digest
-        if persist.features is not None:
-            for boot, route in self._features.routes_to(state.roster.members).items():
+        if persist.cluster_version is not None:
+            for boot, route in self._releases.routes_to(state.roster.members).items():
                 outbox.reply_deferred(route, boot, Welcome)
         self._queue_quota_messages(persist)
         has_changed = any(change is not None for change in (delta, persist.layout, persist.users, persist.policies))
@@ -348,11 +341,11 @@ class Manager:
         """Queue a changed table of policies for every member, and the allowances that have changed."""
         state = self.state
         members = self.state.roster.members
-        if persist.policies is not None and state.policies.is_enabled:
-            for boot, route in self._features.routes_to(members).items():
+        if persist.policies is not None:
+            for boot, route in self._releases.routes_to(members).items():
                 self._outbox.reply_deferred(route, boot, Policies)
         for boot, message in state.allocator.take_allowances(members, state.settings.eviction, state.now_ms).items():
-            self._outbox.reply(self._features.route_to(boot), boot, message)
+            self._outbox.reply(self._releases.route_to(boot), boot, message)
 
     def _build_reply(self, kind: type[Message]) -> Message:
         """Build a STATUS, a USERS, a POLICIES or a WELCOME from the state at the end of the step."""
@@ -362,9 +355,9 @@ class Manager:
             return Users(self.state.users.table.packed)
         if kind is Policies:
             return Policies(self.state.policies.table.packed)
-        settings = self.settings.to_wire() | features.as_setting(self._features.enabled)
-        if self.state.map.version and self._features.is_undecided(self.state.roster.members):
-            settings[features.UNDECIDED] = True
+        settings = self.settings.to_wire() | dict(release_0_7.SETTINGS)
+        settings[cluster_version.SETTING] = self._releases.version
+        settings[cluster_version.MANAGER_RELEASE] = __version__
         digest = self.state.users.published_digest
         if digest:
             settings[users.SETTING] = digest
@@ -384,7 +377,7 @@ class Manager:
         troubles = self._disks.troubles(members)
         reports = NodeReports(
             roster.load,
-            self._features.version_of,
+            self._releases.release_of,
             troubles,
             refusing,
             state.memory.settings,
@@ -399,6 +392,8 @@ class Manager:
         diverged = state.diverged.names(roster.awake_ms, settled=True)
         if waiting and diverged:
             waiting = describe_diverged(diverged)
+        if not state.recovery.is_done:
+            waiting = self._releases.describe_outdated(members, roster.awake_ms) or waiting
         optional = {
             "leader": self._elected,
             "started_by_hand": self.is_started_by_hand,
@@ -419,7 +414,8 @@ class Manager:
         add_absences((*described["nodes"], *missing), roster.absences.of)
         return {
             **described,
-            **self._features.status(members),
+            **self._releases.status(members),
+            **release_0_7.STATUS,
             "missing_nodes": missing,
             "resets": state.resets,
             "layout": state.balancing.placement.status(),
@@ -448,7 +444,6 @@ class Manager:
     def check_invariants(self) -> None:
         """Raise AssertionError if the state is inconsistent, or the map changed illegally since the last call."""
         self.state.check_invariants()
-        self._features.check_invariants(self.roster.members)
 
     @property
     def rejections(self) -> Rejections:

@@ -15,7 +15,6 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from zkv import __version__
-from zkv.core import features
 from zkv.core.derived_timers import MANAGER_SILENCE_MS, manager_silence_ms
 from zkv.core.endpoints import LOCAL_NODES
 from zkv.core.node.announcer import Announcer
@@ -26,6 +25,7 @@ from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.protocol.messages import Accuse, Awake, CopyReport, Join, Load, Welcome
 from zkv.core.shardmap import DEAD, Member
 from zkv.core.stalls import Stall
+from zkv.migrations import release_0_7
 
 MAX_FORMER_MANAGERS: Final = 64
 JOIN_MS: Final = 200.0
@@ -44,12 +44,10 @@ class ManagerLink:
     """A node's view of its manager. The runtime reads the endpoints from here and connects to them."""
 
     def __init__(self, join_template: Join) -> None:
-        self.join_template = join_template._replace(version=__version__, features=sorted(features.SUPPORTED))
+        self.join_template = join_template._replace(version=__version__, features=release_0_7.FEATURES)
         """The fields that each JOIN starts from."""
         self.list_copies: Callable[[], Sequence[CopyReport]] = list
         """Returns the copies that an operator can adopt."""
-        self.features: frozenset[str] = frozenset()
-        """The features that the manager has enabled. The node uses no others."""
         self.announcer = Announcer()
         self.peer_silence = PeerSilence()
         self.rejected: str | None = None
@@ -125,7 +123,7 @@ class ManagerLink:
         if self.is_idle or now_ms >= self._heartbeat_ms:
             self._measure_and_report(state)
         if self.announcer.is_due(state, stalls, self.idle_delay_ms(state.settings.dead_ms)):
-            self.announcer.announce(state, stalls, self.join_template.features or (), self.features)
+            self.announcer.announce(state, stalls)
         next_heartbeat_ms = float("inf") if self.is_idle else self._heartbeat_ms
         return min(next_join_ms, state.clock.retry_ms, next_heartbeat_ms)
 
@@ -182,8 +180,8 @@ class ManagerLink:
     def _make_join(self, state: NodeState, *, lives: bool) -> Join:
         """Return the JOIN to send.
 
-        A node that has a map includes the settings and features, in case the manager has lost its state. `lives` states
-        that this node is running although the map lists it as dead.
+        A node that has a map includes the settings and the cluster version, in case the manager has lost its state.
+        `lives` states that this node is running although the map lists it as dead.
         """
         settings = state.recorded_settings() if state.map.version else None
         stale: Sequence[CopyReport] | None = self.list_copies()
@@ -255,7 +253,6 @@ class ManagerLink:
         """Handle the manager's WELCOME. Return True if the manager has a new boot id."""
         self._joined = True
         self._refused_ms = self.trouble = None
-        self.features = features.enabled_in(welcome.settings)
         self.heartbeat_endpoint = welcome.heartbeat_endpoint
         self.map_endpoint = welcome.map_endpoint
         self.has_local_nodes = LOCAL_NODES in welcome.settings

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from zkv.core import features
+from zkv.core import cluster_version
 from zkv.core.node.access.node_users import NodeUsers
 from zkv.core.node.cache_leases import CacheLeases
 from zkv.core.node.cluster_clock import ClusterClock
@@ -41,8 +41,8 @@ class NodeState(NodeContext):
     ) -> None:
         super().__init__(name, boot, settings, shard_map)
         self._limit_bytes = limit_bytes
-        self.used_features: frozenset[str] = frozenset()
-        """The features that any manager of this cluster has enabled, as far as this node and its WAL know."""
+        self.cluster_version = cluster_version.UNKNOWN
+        """The highest version that a manager of this cluster has told this node or an earlier process with its WAL."""
         self.is_stopping = False
         """Whether the process has been asked to stop, and is handing over its shards (SAFETY 72)."""
         self.timer = TickTimer()
@@ -60,7 +60,7 @@ class NodeState(NodeContext):
         """Discard all data, and start with an empty map of `cluster`. Queued frames and WAL records are kept."""
         self.settings = settings
         self.map = ShardMap.empty(cluster)
-        self.used_features = frozenset()
+        self.cluster_version = cluster_version.UNKNOWN
         if not keep_clock:
             self.clock = ClusterClock(settings.drift_margin)
         self.storage = Storage(self, self.wal, self.timer, self._limit_bytes)
@@ -72,8 +72,8 @@ class NodeState(NodeContext):
         self.timer.request()
 
     def recorded_settings(self) -> dict[str, Any]:
-        """Return the settings and the features in use, from which a manager that has lost its state recovers them."""
-        return self.settings.to_wire() | features.as_setting(self.used_features)
+        """Return the settings and the cluster version, for a manager that has lost its state."""
+        return self.settings.to_wire() | cluster_version.as_settings(self.cluster_version)
 
     def load(self) -> Load:
         """Return the load that this node reports in its heartbeat."""

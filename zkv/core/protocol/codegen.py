@@ -155,20 +155,18 @@ def as_single_field(record: type[tuple[Any, ...]]) -> RecordCodec:
     return RecordCodec(lambda instance: fields_of(instance)[0], lambda body: record_of([body]))
 
 
-def open_ended(record: type[tuple[Any, ...]], appended: int = 0, *, omitted: int = 0) -> RecordCodec:
+def open_ended(record: type[tuple[Any, ...]], appended: int = 0) -> RecordCodec:
     """Return the codec of a record that is sent as an array to which later releases may append fields.
 
-    Earlier releases omit the last `appended` fields, which are then None. Up to `omitted` fields at the end are not
-    sent if they are None.
+    A sender may omit the last `appended` fields, which are then None.
     """
     length = len(record._fields)  # type: ignore[attr-defined]
     fields_of, record_of = as_array(record)
-    encode = with_optional_fields(record, omitted).encode if omitted else fields_of
-    return RecordCodec(encode, lambda body: record_of((_as_list(body) + [None] * appended)[:length]))
+    return RecordCodec(fields_of, lambda body: record_of((_as_list(body) + [None] * appended)[:length]))
 
 
 def with_optional_last(record: type[tuple[Any, ...]]) -> RecordCodec:
-    """Return the codec of an array whose last field is omitted if it is None, because earlier releases refuse it."""
+    """Return the codec of an array whose last field is omitted if it is None."""
     shorter = len(record._fields) - 1  # type: ignore[attr-defined]
     fields_of, record_of = as_array(record)
 

@@ -61,6 +61,6 @@ DIRECT_PAUSE_MS: Final = 1000.0
 DIRECT_LOOP_MS: Final = 50.0
 """Maximum time for which a node serves only its direct connections, and postpones the periodic work of its runtime."""
 DIRECT_HELLO: Final = "direct"
-"""The body of a HELLO that asks for the port of the direct listener. Older nodes only echo it."""
+"""The body of a HELLO that asks for the port of the direct listener. A node without one only echoes it."""
 DIRECT_TLS_HELLO: Final = "direct-tls"
 """The same in a cluster with a secret. It differs so that a peer that knows no TLS is never given an encrypted port."""

@@ -8,7 +8,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from zkv.core import features
 from zkv.core.manager.cluster_clock import Anchor
 from zkv.core.manager.effects import Persist, StoredState
 from zkv.core.manager.state.pages import StatePages
@@ -82,7 +81,6 @@ def dump_cluster(
         manifest.successor,
         _without_limits(settings),
         ShardMap.empty(manifest.successor),
-        features=features.SUPPORTED,
         anchor=anchor,
         users=UserTable.unpacked(link.ask("users")["table"]),
     )
@@ -102,7 +100,6 @@ def _wait_until_whole(link: AdminLink, timeout_s: float) -> dict[str, Any]:
         return not status["inactive_shards"]
 
     wait_for(is_served, "all shards to be served", timeout_s)
-    wait_for(lambda: link.features() == features.SUPPORTED, "all nodes to run the release of this command", timeout_s)
     wait_for(lambda: link.ask("users-progress")["is_decided"], "the nodes' users", timeout_s)
     wait_for(lambda: link.ask("namespaces-progress")["is_decided"], "the nodes' quotas", timeout_s)
     return link.status()

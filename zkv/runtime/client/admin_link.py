@@ -17,19 +17,20 @@ from typing import Any, Final, Self, TypeVar
 
 import zmq
 
+from zkv import __version__
+from zkv.core import cluster_version
 from zkv.core.client.pending_peers import Denial
 from zkv.core.clock_accuracy import FAST_MS
 from zkv.core.endpoints import LOCAL_NODES
-from zkv.core.features import UNANNOUNCED_VERSION, enabled_in
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.protocol.messages import (
     KIND_OF,
     Admin,
     AdminReply,
+    ClientHello,
     Dead,
     DeadAck,
-    Hello,
     LeaderPull,
     MapPull,
     Refused,
@@ -43,7 +44,17 @@ from zkv.core.protocol.messages import (
 )
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, ShardMap
-from zkv.errors import AccessDenied, ManagerUnreachable, ProtocolError, Unavailable, UsageError, ZkvError, unreachable
+from zkv.errors import (
+    AccessDenied,
+    ManagerUnreachable,
+    ProtocolError,
+    Unavailable,
+    Unsupported,
+    UsageError,
+    ZkvError,
+    unreachable,
+)
+from zkv.migrations import release_0_7
 from zkv.runtime.client.discovery import find_location, find_secret
 from zkv.runtime.clock import now_s
 from zkv.runtime.parent_process import random_id
@@ -148,9 +159,13 @@ class AdminLink:
     def status(self) -> dict[str, Any]:
         """Return the manager's view of the cluster, as printed by `zkv status --json`.
 
-        Raises ManagerUnreachable or ProtocolError.
+        Raises ManagerUnreachable or ProtocolError, and Unsupported if the manager's release is too old.
         """
         report = self._request(StatusPull(), Status).report
+        if cluster_version.of_release(report.get("version")) < cluster_version.PREVIOUS:
+            raise Unsupported(cluster_version.OLD_CLUSTER)
+        if "cluster_version" not in report:
+            report = release_0_7.completed_status(report)
         self._links.has_local_nodes = LOCAL_NODES in report
         return report
 
@@ -182,15 +197,9 @@ class AdminLink:
         ]
         endpoints = {random_id(): endpoint for endpoint in sorted(others)}
         requests = dict.fromkeys(endpoints, encode(VersionPull(), 0, 0, 0, 0))
-        # A standby of zkv 0.1 replies to every request with LEADER.
-        replies = self._request_each(endpoints, requests, (wire.VERSION, wire.LEADER), _STANDBYS_S)
-        versions = {
-            address: _parse(partial(read, Version), reply).version
-            for address, reply in replies.items()
-            if reply[wire.KIND_OFFSET] == wire.VERSION
-        }
+        replies = self._request_each(endpoints, requests, (wire.VERSION,), _STANDBYS_S)
         return [
-            {"endpoint": endpoint, "version": versions.get(address, UNANNOUNCED_VERSION)}
+            {"endpoint": endpoint, "version": _parse(partial(read, Version), replies[address]).version}
             for address, endpoint in endpoints.items()
             if address in replies
         ]
@@ -236,7 +245,7 @@ class AdminLink:
         offset_ms = float("-inf")
         for _ in range(_TIME_EXCHANGES):
             sent_ms = 1000 * now_s()
-            cluster_ms = self._request(Hello(None), Welcome).cluster_ms
+            cluster_ms = self._request(ClientHello(__version__), Welcome).cluster_ms
             if not cluster_ms:
                 return 0
             replied_ms = 1000 * now_s()
@@ -247,11 +256,7 @@ class AdminLink:
 
     def settings(self) -> ClusterSettings:
         """Return the cluster's settings. Raises ManagerUnreachable or ProtocolError."""
-        return ClusterSettings.from_wire(self._request(Hello(None), Welcome).settings)
-
-    def features(self) -> frozenset[str]:
-        """Return the features that the cluster has enabled. Raises ManagerUnreachable or ProtocolError."""
-        return enabled_in(self._request(Hello(None), Welcome).settings)
+        return ClusterSettings.from_wire(self._request(ClientHello(__version__), Welcome).settings)
 
     def ask(self, verb: str, **args: Any) -> dict[str, Any]:
         """Send an admin request and return the manager's reply. `zkv.core.manager.admin.commands` has the verbs.
@@ -537,10 +542,12 @@ class AdminLink:
         raise unreachable(self._endpoint, why or silence)
 
     def _transient_reason(self, refused: Refused) -> str:
-        """Return the reason of a transient refusal. Raises AccessDenied or ProtocolError for a permanent one."""
+        """Return the reason of a transient refusal. Raises a ZkvError for a permanent one."""
         _, code, text = refused
         if code == wire.FORBIDDEN:
             raise AccessDenied(text, endpoint=self._endpoint)
+        if code == wire.UNSUPPORTED:
+            raise Unsupported(text)
         if code != wire.NO_STATE:
             raise ProtocolError(f"the manager at {self._endpoint} refused the request: {text}")
         return text

@@ -36,8 +36,8 @@ def policy_changes(quota: int | str | None, eviction: str | None) -> dict[str, A
 
 
 def policies_in(status: Mapping[str, Any]) -> dict[str, Policy]:
-    """Return the policies in the manager's STATUS, by namespace. The manager of an earlier release lists none."""
-    return {row["name"]: Policy(row["quota_bytes"], row["eviction"]) for row in status.get("namespaces", ())}
+    """Return the policies in the manager's STATUS, by namespace."""
+    return {row["name"]: Policy(row["quota_bytes"], row["eviction"]) for row in status["namespaces"]}
 
 
 class NamespaceAdmin(TableAdmin):
@@ -48,8 +48,6 @@ class NamespaceAdmin(TableAdmin):
     def policy_of(self, name: str) -> Policy:
         """Return the policy of a namespace, once the manager knows it. Raises SettingError for an invalid name."""
         checked_namespace(name)
-        if "namespaces" not in self._link.status():
-            raise AdminRefused("quotas need zkv 0.4 or later: upgrade the manager and the nodes")
         if not self._wait_until(lambda progress: progress["is_decided"])["is_decided"]:
             raise AdminRefused(UNDECIDED)
         return policies_in(self._link.status()).get(name, NO_POLICY)
@@ -71,7 +69,7 @@ class NamespaceAdmin(TableAdmin):
         for name, keys, size, *_ in (row for census in censuses for row in census["namespaces"]):
             sizes[name][0] += keys
             sizes[name][1] += size
-        refusing = {row["name"] for row in status.get("namespaces", ()) if row["refusing"]}
+        refusing = {row["name"] for row in status["namespaces"] if row["refusing"]}
         rows = [
             {"name": name or None, "keys": keys, "bytes": size}
             | policies.get(name, NO_POLICY)._asdict()

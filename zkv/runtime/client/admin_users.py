@@ -31,14 +31,11 @@ class UserAdmin(TableAdmin):
     progress_verb = "users-progress"
 
     def table(self) -> UserTable:
-        """Return the table of users. Raises UsageError if the cluster has no secret, or is too old to have users."""
+        """Return the table of users. Raises UsageError if the cluster has no secret."""
         if not self._link.secrets:
             self._link.status()  # if the cluster does have a secret, this reports that it is missing here
             raise UsageError("users need a cluster with a secret: start it with --secure or --secret FILE")
-        try:
-            progress = self._wait_until(lambda progress: progress["is_decided"])
-        except AdminRefused as refused:
-            raise AdminRefused("users need zkv 0.3 or later: upgrade the manager and the nodes") from refused
+        progress = self._wait_until(lambda progress: progress["is_decided"])
         if not progress["is_decided"]:
             raise AdminRefused(UNDECIDED)
         return UserTable.unpacked(with_retries(lambda: self._link.ask("users"))["table"])

@@ -240,7 +240,7 @@ def find_secret(manager: str, previous: SecretSource = "") -> SecretSource:
 def _is_path(value: str) -> bool:
     """Return whether the value of ZKV_SECRET is a path or a short name, rather than a secret, even a damaged one.
 
-    Such a value is ignored. It belongs to an application written for zkv 0.2, which did not read this variable.
+    Such a value is ignored. An application may use this variable for the path of its secret, or for another purpose.
     """
     is_name = re.fullmatch(r"[\w-]{1,31}(?:[./][\w-]{1,31})*", value) is not None
     if holds_secret(value):

@@ -22,7 +22,7 @@ from tests.unit.core.client.harness import (
     failure_of,
     map_of,
 )
-from zkv.core import features, operations
+from zkv.core import operations
 from zkv.core.client.calls import REFUSED, Batch, BatchAttempt, Call
 from zkv.core.client.links import CLOCK_DRIFT, LATE_LIMIT, Link
 from zkv.core.client.routing import BATCH_OPS, SERIES_BATCH_BYTES, SMALL_OPS
@@ -80,7 +80,6 @@ def test_large_call_is_split_into_even_batches() -> None:
 @pytest.mark.parametrize("count", [SMALL_OPS, SMALL_OPS + 1])
 def test_series_are_sent_in_short_batches(count: int) -> None:
     harness = ClientHarness()
-    harness.core.state.gate.learn(features.SUPPORTED, 0.0)
     series = wire.pack([(operations.PUT, bytes(SERIES_BATCH_BYTES // 3), 0, 0)])
     harness.call(operations.SERIES, [S] * count, values=[series] * count)
     assert {len(request.keys) for request in harness.requests()} == {2}
@@ -88,7 +87,6 @@ def test_series_are_sent_in_short_batches(count: int) -> None:
 
 def test_steps_of_several_transactions_share_only_short_batches() -> None:
     harness = ClientHarness()
-    harness.core.state.gate.learn(features.SUPPORTED, 0.0)
     step = packed(TransactionStep([], [], [Op(operations.PUT, S, bytes(SERIES_BATCH_BYTES // 3))]))
     keys = [internal_key(0, bytes([number])) for number in range(8)]
     harness.call(operations.ATOMIC, keys, values=[step] * len(keys))

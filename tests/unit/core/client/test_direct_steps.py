@@ -3,7 +3,6 @@
 import pytest
 
 from tests.unit.core.client.harness import S2, A, B, ClientHarness, S, T, failure_of, keys_of
-from zkv.core import features
 from zkv.core import operations as ops
 from zkv.core.client.calls import Call
 from zkv.core.keys import internal_key
@@ -16,7 +15,6 @@ from zkv.core.transport.direct import DIRECT_BATCH_OPS, DIRECT_BYTES, DIRECT_HOL
 def connected():
     """Return a client that has direct connections to the primaries A and B."""
     client = ClientHarness()
-    client.core.state.gate.learn(frozenset(features.SUPPORTED), 0.0, undecided=False)
     client.put(S, T)
     for request in client.requests():
         client.reply(request, [1])

@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 from tests.support.wording import check_wording
+from zkv import __version__
 from zkv.core.manager.effects import Effect, OperatorEvent, Persist, Probe, Publish, Send, StoredState, apply_persist
 from zkv.core.manager.manager import Manager
 from zkv.core.protocol import wire
@@ -36,13 +37,22 @@ class ManagerHarness:
     """A manager under test, its disk and its nodes."""
 
     def __init__(
-        self, names: str = "ABC", *, join: bool = True, working: bool = False, layout: str = "", **settings: Any
+        self,
+        names: str = "ABC",
+        *,
+        join: bool = True,
+        working: bool = False,
+        layout: str = "",
+        release: str = __version__,
+        **settings: Any,
     ) -> None:
         chosen: dict[str, Any] = {"nodes": len(names), "replicas": 3, "shards": 2, "scatter_width": 4} | settings
         self.settings = ClusterSettings(**chosen)
         self.layout = layout
         """The text of the placement file; empty if there is none."""
         self._offered: str | None = None
+        self.release = release
+        """The release that joining nodes announce."""
         self.working = working
         self.backfilling = True
         """Whether working nodes report their learners as backfilled."""
@@ -116,6 +126,8 @@ class ManagerHarness:
             self.new_events.append(event)
 
     def frame(self, kind: int, name: str, body: Any, cluster: int = CLUSTER) -> tuple[bytes, bytes]:
+        if kind == wire.JOIN and type(body) is dict:
+            body = {"version": self.release} | body
         route = b"" if kind == wire.HEARTBEAT else name.encode()
         return route, wire.encode(kind, cluster, boot_of(name), self.manager.boot, self.manager.map.version, body)
 
@@ -126,13 +138,20 @@ class ManagerHarness:
         return [(header.kind, reply) for route, header, reply in self.sent if route == name.encode()]
 
     def join(
-        self, name: str, endpoint: str = "", node: str = "", bound: bool = True, zone: str = "", weight: float = 1.0
+        self,
+        name: str,
+        endpoint: str = "",
+        node: str = "",
+        bound: bool = True,
+        zone: str = "",
+        weight: float = 1.0,
+        release: str | None = None,
     ) -> list[tuple[int, Any]]:
         self.names[boot_of(name)] = name
         self.heartbeating.add(name)
         address = endpoint or f"tcp://{name[0]}:1"
         body = {"name": node or name, "endpoint": address, "zone": zone, "weight": weight}
-        body |= {"bound": bound, "stack": 1}
+        body |= {"bound": bound, "stack": 1, "version": release or self.release}
         return self.request(wire.JOIN, name, body, cluster=0)
 
     def active(self, name: str) -> None:

@@ -58,8 +58,7 @@ def _room(load: Load) -> float:
 
 def describe_remedy(full: Mapping[str, Any]) -> str:
     """Return what to do about a node that one key or shard fills. `full` is a result of `explain_full_nodes`."""
-    # A node of zkv 0.2 reports the key of a queue instead of its name.
-    if full["cause"] == "key" and full["largest_key"].startswith(("queue ", "'zkv:queue:")):
+    if full["cause"] == "key" and full["largest_key"].startswith("queue "):
         remedy = f"work off the jobs of {full['largest_key']}, use several queues"
     elif full["cause"] == "key":
         remedy = f"shrink or delete the key {full['largest_key']}, split it into several keys"

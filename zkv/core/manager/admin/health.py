@@ -110,22 +110,17 @@ def reported_health(health: str, stalls: Sequence[Mapping[str, Any]], *, has_tro
 
 
 def stalls_in(status: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
-    """Return the stalls in a STATUS. The manager of an earlier release lists none."""
-    stalls: Sequence[Mapping[str, Any]] = status.get("stalls", ())
+    """Return the stalls in a STATUS."""
+    stalls: Sequence[Mapping[str, Any]] = status["stalls"]
     return stalls
 
 
 def shown_nodes(status: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """Return the nodes in a STATUS that concern people: those that are up, hold replicas or are missing.
-
-    The manager of an earlier release knows no missing nodes, so all its members are returned.
-    """
-    nodes = list(status.get("nodes", ()))
-    if "missing_nodes" in status:
-        nodes = [node for node in nodes if node["state"] == "up" or node["primaries"] + node["backups"]]
-        names = {node["name"] for node in nodes}
-        nodes += [_EMPTY_NODE | node for node in status["missing_nodes"] if node["name"] not in names]
-        nodes.sort(key=lambda node: node["name"])
+    """Return the nodes in a STATUS that concern people: those that are up, hold replicas or are missing."""
+    nodes = [node for node in status["nodes"] if node["state"] == "up" or node["primaries"] + node["backups"]]
+    names = {node["name"] for node in nodes}
+    nodes += [_EMPTY_NODE | node for node in status["missing_nodes"] if node["name"] not in names]
+    nodes.sort(key=lambda node: node["name"])
     return nodes
 
 
@@ -142,7 +137,7 @@ def shown_state(node: Mapping[str, Any], status: Mapping[str, Any]) -> str:
 
 def namespaces_refusing(status: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
     """Return the namespaces in a STATUS that refuse writes at their quota. They do not affect the cluster's health."""
-    return [row for row in status.get("namespaces", ()) if row["refusing"]]
+    return [row for row in status["namespaces"] if row["refusing"]]
 
 
 def has_only_disk_problems(status: Mapping[str, Any]) -> bool:
@@ -152,8 +147,8 @@ def has_only_disk_problems(status: Mapping[str, Any]) -> bool:
 
 
 def starting_shards(status: Mapping[str, Any]) -> int:
-    """Return the number of starting shards in a STATUS. The manager of an earlier release counts them as lost."""
-    return int(status.get("starting_shards", 0))
+    """Return the number of starting shards in a STATUS."""
+    return int(status["starting_shards"])
 
 
 def shown_health(status: Mapping[str, Any]) -> str:

@@ -1,12 +1,12 @@
 """Collect the stalls of the whole cluster, for status and events (see `zkv.core.stalls`).
 
 Nodes report their own stalls. The manager adds those that only it can see: a node that is silent but still counts as
-up, features that it cannot enable, and its own slow disk. Nothing here is stored, because all reports are repeated.
+up, and its own slow disk. Nothing here is stored, because all reports are repeated.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from zkv.core import stalls
@@ -14,7 +14,7 @@ from zkv.core.manager.event_log import EventLog
 from zkv.core.manager.membership.roster import Roster
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, UP, ShardMap
-from zkv.core.stalls import ProgressTimers, Stall, Wait
+from zkv.core.stalls import Stall
 
 MANAGER_NAME: Final = "manager"
 LISTED: Final = 100
@@ -35,7 +35,6 @@ class StallReports:
         self._reported: dict[int, Sequence[Stall]] = {}
         self._blocked: dict[int, tuple[int, float]] = {}
         """Boot id -> (for how long its disk had blocked it, when it reported that)."""
-        self._timers = ProgressTimers()
         self.current: list[dict[str, Any]] = []
         """The stalls at the last `update` as STATUS lists them, those that block the most shards first."""
 
@@ -50,17 +49,13 @@ class StallReports:
         """Record that a member's event loop is waiting for its disk. This report is no sign of life (SAFETY 32)."""
         self._blocked[boot] = duration_ms, self._roster.awake_ms
 
-    def update(self, map: ShardMap, delaying_features: Iterable[int], slow_disk_ms: int) -> None:
+    def update(self, map: ShardMap, slow_disk_ms: int) -> None:
         """Update `current`, and log an event for each stall that has begun or ended. Call this in each tick.
 
-        `delaying_features` are the members for which features wait, and `slow_disk_ms` says for how long the writes of
-        the manager's state have been slow.
+        `slow_disk_ms` says for how long the writes of the manager's state have been slow.
         """
-        waits = (Wait(stalls.FEATURES, boot) for boot in delaying_features)
-        delayed = self._timers.observe(waits, self._roster.awake_ms, stalls.limit_ms(self.settings))
         unresponsive = dict(self._unresponsive(map))
         found = [*unresponsive.items(), *self._of_members(set(unresponsive))]
-        found += [(stall.peer, stall._replace(peer=0)) for stall in delayed]
         if slow_disk_ms >= stalls.STALL_MS:
             found.append((_MANAGER, Stall(stalls.SYNC, duration_ms=slow_disk_ms)))
         rows = sorted((self._row(*pair) for pair in found), key=lambda row: (-row["shards"], *_identity(row)))

@@ -13,7 +13,7 @@
 - `blocked_ports`: nodes that reach only some of the manager's ports.
 - `flap_damping`: growing penalties for repeated failures.
 - `foreign_nodes`: nodes whose map the manager does not know.
-- `feature_negotiation`: the members' releases, and the enabled features.
+- `releases`: the members' releases, and the cluster version.
 - `table_sync`: the agreement of a table with the members' copies of it.
 - `user_sync`: the table of users.
 - `disk_reports`: the disk problems that members report.

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from zkv.core import cluster_version
 from zkv.core.manager.effects import Send
 from zkv.core.manager.event_log import EventLog
 from zkv.core.protocol.messages import Join, MapPull, encode
@@ -42,6 +43,8 @@ class ForeignNodes:
         self.form_after_ms = form_after_ms
         self.claims: dict[int, ClusterSettings] = {}
         """The clusters that nodes claimed while the manager had none, with their settings."""
+        self.versions: dict[int, int] = {}
+        """For each of these clusters, the highest cluster version that its nodes remember."""
         self._logged: dict[int, None] = {}
         self._waiting: dict[int, tuple[float, dict[str, Any]]] = {}
         """By node of another cluster, when it was last heard and its entry in STATUS; least recently heard first."""
@@ -59,6 +62,8 @@ class ForeignNodes:
         self.form_after_ms = now_ms + CLAIM_MS
         if len(self.claims) < CLAIMS_LIMIT:
             self.claims[cluster] = ClusterSettings.from_wire(joining.settings or {})
+            remembered = cluster_version.in_settings(joining.settings or {})
+            self.versions[cluster] = max(remembered, self.versions.get(cluster, remembered))
         return len(self.claims) == 1
 
     def describe_conflict(self) -> str | None:

@@ -25,7 +25,7 @@ class MemoryReports:
         self.largest: dict[int, MemoryReport] = {}
         """By boot id, the last report of each node that is nearly full."""
         self.settings: dict[int, SettingsReport | None] = {}
-        """By boot id, the settings that each node has last reported, or None if its release does not report them."""
+        """By boot id, the settings that each node has last reported."""
         self.refusing: dict[int, float] = {}
         """By boot id, the time of the last refusal of each node that currently refuses writes."""
         self._refused: dict[int, int] = {}

@@ -32,21 +32,18 @@ class TableSync(Generic[T]):
         self.table: T = stored
         self._stored: T = stored
         self.is_decided = is_new
-        self.is_enabled = False
-        """Whether all members enforce the table, so that it may be changed. The manager sets this."""
         self._log = log
         self._digests: dict[int, int] = {}
         """By boot id, the digest that a member has announced last."""
 
-    def record(self, boot: int, digest: int | None, *, is_recent: bool) -> bool:
+    def record(self, boot: int, digest: int, *, is_recent: bool) -> bool:
         """Record the digest that a member has announced. Return whether it needs the table.
 
-        A node of an earlier release announces None. It has no table, and is no member once there can be one.
         `is_recent` says that the announcement is addressed to this manager. Any other may predate a change.
         """
         if is_recent:
-            self._digests[boot] = digest or 0
-        return digest is not None and digest != self.table.digest
+            self._digests[boot] = digest
+        return digest != self.table.digest
 
     def merge(self, member: Member, table: T) -> None:
         """Add the changes that a member knows."""

@@ -14,8 +14,6 @@ class UserSync(TableSync[UserTable]):
 
     event_kind = "users"
     subject = "the table of users"
-    allows_one_shard = False
-    """Whether all members can read a table that grants a one-shard namespace. The manager sets this."""
 
     @property
     def published_digest(self) -> int:

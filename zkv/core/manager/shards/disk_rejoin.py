@@ -70,8 +70,6 @@ class DiskClaim(NamedTuple):
     disk_version: int
     disk_nodes: int
     """As in `Join`, or 0."""
-    keeps_copies: bool
-    """Whether the node keeps the copies that the map does not count on. Releases before 0.5 clear them."""
 
 
 def _was_in_sync(claim: DiskClaim, replicas: AbstractSet[int]) -> bool:
@@ -120,7 +118,6 @@ class DiskRejoin:
                 since_ms,
                 joining.disk_version or 0,
                 joining.disk_nodes or 0,
-                joining.stale is not None,
             )
         else:
             self._claims.pop(boot, None)
@@ -183,7 +180,7 @@ class DiskRejoin:
         """Return whether a node has returned with a copy of a shard, and has yet to learn that the copy is stale."""
         named = {*shard.replicas, *shard.learners}
         claims = self._claims_of(number, members)
-        return any(claim.keeps_copies and named.isdisjoint(claim.formers) for _, claim in claims)
+        return any(named.isdisjoint(claim.formers) for _, claim in claims)
 
     def _claims_of(self, number: int, members: Mapping[int, Member]) -> list[tuple[int, DiskClaim]]:
         return [

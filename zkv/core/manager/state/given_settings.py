@@ -3,7 +3,7 @@
 An existing cluster has settings of its own, which come from the state store or from its nodes. `--amend` replaces those
 that can be changed. Its variable is meant to stay set, and must not undo `zkv admin set` at every restart. The state
 therefore records the values that managers were given, and the variable applies a `LIVE` setting only if its value
-differs from that record. A state that was recovered from the nodes, or written by zkv 0.4, has no record.
+differs from that record. A state may lack that record, for example if it was recovered from the nodes.
 
 A process amends a setting only until it has seen its value stored. In a rolling restart, a standby that still has the
 former values therefore does not bring them back when it takes over.

@@ -24,10 +24,10 @@ from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from typing import Any
 
+from zkv.core import cluster_version
 from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.effects import StoredState
 from zkv.core.manager.membership.admission import FrameRefused
-from zkv.core.manager.membership.feature_negotiation import FeatureNegotiation
 from zkv.core.manager.membership.foreign_nodes import ForeignNodes
 from zkv.core.manager.outbox import Outbox
 from zkv.core.protocol import wire
@@ -47,7 +47,6 @@ class MapAdoption:
         self,
         boot: int,
         foreign: ForeignNodes,
-        features: FeatureNegotiation,
         outbox: Outbox,
         on_adopt: Callable[[StoredState], None],
         *,
@@ -56,7 +55,6 @@ class MapAdoption:
         """`on_adopt` must replace the manager's state. If `founding`, the map of another cluster is never adopted."""
         self._boot = boot
         self._foreign = foreign
-        self._features = features
         self._outbox = outbox
         self._on_adopt = on_adopt
         self._founding = founding
@@ -165,11 +163,11 @@ class MapAdoption:
             state.balancing.placement.text,
             state.resets,
             factors=state.balancing.pressure.factors,
+            cluster_version=self._foreign.versions.get(new.cluster, cluster_version.UNKNOWN),
         )
         if is_same_cluster:
             adopted = replace(
                 adopted,
-                features=self._features.enabled,
                 anchor=state.clock.anchor,
                 users=state.users.table,
                 backups=state.admin.backups.stored,

@@ -47,6 +47,8 @@ class MapRecovery:
         """Whether the manager may change the map. This is true from the start if there is no map yet."""
         self.is_sure = False
         """Whether the stored map is known to be the newest (see `election`). Hearing one member is then enough."""
+        self.is_held = False
+        """Whether a member may be too old for this manager (`membership.releases`). The manager sets this."""
         self.heard_all = True
         """Whether every member that may know of a later change was heard."""
         self._members = frozenset(map.members)
@@ -86,7 +88,7 @@ class MapRecovery:
         self._awake_ms = awake_ms
         missing = self._missing(members)
         self._stuck = False
-        if self._awaits_newer_map(awake_ms):
+        if self.is_held or self._awaits_newer_map(awake_ms):
             return False
         if self.listens_for_any_member(members):
             return False

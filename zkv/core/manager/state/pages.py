@@ -1,7 +1,7 @@
 """Encode the manager's durable state as named pages of bytes, so that a change rewrites only a few of them.
 
     head         [leader, serial, changed, managers, is_sure]; every compare-and-swap replaces it
-    cluster      the format (8, or 7 until a feature is enabled), cluster id, settings, map version, placement, features
+    cluster      the format, cluster id, cluster version, settings, map version and placement
     members      the table of members
     users        the table of users (`zkv.core.users`), if `cluster` says that there is one
     policies     the table of policies (`zkv.core.quotas`), likewise
@@ -20,7 +20,7 @@ import zlib
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
-from zkv.core import features
+from zkv.core import cluster_version
 from zkv.core.backups import BackupReport
 from zkv.core.manager.cluster_clock import Anchor
 from zkv.core.manager.effects import (
@@ -42,13 +42,12 @@ from zkv.core.shardmap import Delta, ShardMap
 from zkv.core.timers import MapTimers, Timers
 from zkv.core.users import NewerFormat, UserTable
 from zkv.errors import UsageError, ZkvError
+from zkv.migrations import old_formats, release_0_7
 
 Pages = Mapping[str, bytes]
 
 _UNPARSABLE: Final[tuple[type[Exception], ...]] = (*wire.UNPARSABLE, zlib.error, LookupError)
 FORMAT: Final = 8
-FORMAT_WITHOUT_FEATURES: Final = 7
-"""Written until a feature is enabled, so that a manager of zkv 0.1 can take over during an upgrade, but not later."""
 PAGE_SHARDS: Final = 1024
 PAGE_EVENTS: Final = 200
 RING_PAGES: Final = EVENTS_KEPT // PAGE_EVENTS + 1
@@ -143,7 +142,7 @@ def _changed_pages(stored: StoredState, persist: Persist) -> dict[str, Any]:
     delta = persist.delta or Delta(0, 0, 0, {})
     pages: dict[str, Any] = {
         "cluster": {
-            "format": FORMAT if stored.features else FORMAT_WITHOUT_FEATURES,
+            "format": FORMAT,
             "id": stored.cluster,
             "settings": stored.settings.to_wire(),
             "version": map.version,
@@ -152,21 +151,22 @@ def _changed_pages(stored: StoredState, persist: Persist) -> dict[str, Any]:
             "resets": stored.resets,
             "factors": dict(stored.factors),
             "filled": [[number, sorted(boots)] for number, boots in stored.backfilled.items()],
-            "features": sorted(stored.features),
+            "cluster_version": stored.cluster_version,
             "anchor": stored.anchor,
+            **release_0_7.stored_fields(stored.cluster_version),
         }
     }
-    if stored.backups:  # an earlier release ignores this field
+    if stored.backups:
         pages["cluster"]["backups"] = [[report.to_wire(), since_ms] for report, since_ms in stored.backups]
-    if stored.departures:  # likewise
+    if stored.departures:
         pages["cluster"]["departures"] = _pack_departures(stored.departures)
-    if stored.stops:  # likewise
+    if stored.stops:
         pages["cluster"]["stops"] = stored.stops
-    if stored.given is not None:  # an earlier release drops this field
+    if stored.given is not None:
         pages["cluster"]["given"] = dict(stored.given)
-    if stored.wanted_timers:  # likewise
+    if stored.wanted_timers:
         pages["cluster"]["wanted_timers"] = list(stored.wanted_timers)
-    if map.timers:  # an earlier release refuses the feature that this needs
+    if map.timers:
         pages["cluster"]["timers"] = [list(timers) for timers in map.timers]
     if stored.users.digest:
         pages["cluster"]["has_users"] = True
@@ -201,18 +201,17 @@ def _read(pages: Pages) -> StoredState:
         return wire.unpack(zlib.decompress(pages[name]))
 
     about = body("cluster")
-    if about["format"] not in (FORMAT, FORMAT_WITHOUT_FEATURES):
+    if old_formats.state_format(about["format"]) != FORMAT:
         raise UsageError(
             f"the manager's state has format {about['format']}, but this version of zkv supports format {FORMAT}"
         )
-    enabled = frozenset(about.get("features", ()))
-    anchor = about.get("anchor")
-    unknown = enabled - features.SUPPORTED
-    if unknown:
+    version = about["cluster_version"] if "cluster_version" in about else release_0_7.stored_version(about)
+    if version > cluster_version.CURRENT:
         raise UsageError(
-            f"the cluster uses features that this version of zkv lacks ({', '.join(sorted(unknown))}): "
-            "start the manager with the version that the other members run"
+            f"the cluster has version {version}, which this release of zkv does not support: "
+            f"start the manager with zkv {cluster_version.release_of(version)}"
         )
+    anchor = about.get("anchor")
     settings = ClusterSettings.from_wire(about["settings"])
     shard_count = settings.shards if about["version"] else 0  # a cluster has no shards until it has formed
     firsts = range(0, shard_count, PAGE_SHARDS)
@@ -229,7 +228,7 @@ def _read(pages: Pages) -> StoredState:
         events=tuple(sorted(events, key=lambda event: event.number)[-EVENTS_KEPT:]),
         backfilled={number: frozenset(boots) for number, boots in about["filled"]},
         factors=about["factors"],
-        features=enabled,
+        cluster_version=version,
         anchor=Anchor(*anchor) if anchor else anchor,
         users=UserTable.unpacked(body("users")) if about.get("has_users") else UserTable(),
         backups=tuple(

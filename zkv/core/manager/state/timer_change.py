@@ -26,7 +26,6 @@ class TimerChange:
         own = stored.settings.timers
         self._timers = stored.map.timers or MapTimers(own, own, own)
         self.wanted = stored.wanted_timers or own
-        self._has_logged_delay = False
         self.follow(stored.map)
 
     def follow(self, map: ShardMap) -> None:
@@ -48,7 +47,7 @@ class TimerChange:
             self._behind.remove(boot)
 
     def extend(self, delta: Delta | None, map: ShardMap, awake_ms: float) -> Delta | None:
-        """Return `delta` with the change of the timers that is due, if any. All members must support that."""
+        """Return `delta` with the change of the timers that is due, if any."""
         current, longest, first = self._timers
         if self.wanted != current:
             changed = {name: ms for name, ms in self.wanted._asdict().items() if ms != getattr(current, name)}
@@ -67,9 +66,3 @@ class TimerChange:
         if self._leases_end_ms == inf and self._behind.isdisjoint(map.living):
             self._leases_end_ms = awake_ms + all_leases_ms(self._timers.longest, self._drift_margin)
         return awake_ms >= self._leases_end_ms
-
-    def log_delay(self) -> None:
-        """Tell the operator once that a change waits for members that do not support it."""
-        if self.wanted != self._timers.current and not self._has_logged_delay:
-            self._has_logged_delay = True
-            self._log.add("manager", "the nodes keep their timers until all of them run zkv 0.6 or later")

@@ -68,7 +68,6 @@ class PeerFrames:
             wire.READ_RETURN: self._on_read_return,
             wire.DIGEST_PULL: self._on_digest_pull,
             wire.DIGESTS: self._on_digests,
-            wire.OFFER: self._on_offer,
             wire.RESOLVE: self._on_resolve,
             wire.TALLY_PULL: self._on_tally_pull,
             wire.TALLY: self._on_tally,
@@ -119,9 +118,6 @@ class PeerFrames:
 
     def _on_read_return(self, source: Address, header: wire.Header, frame: bytes) -> None:
         self.read_leases.on_return(header.sender, *read(ReadReturn, frame))
-
-    def _on_offer(self, source: Address, header: wire.Header, frame: bytes) -> None:
-        """Ignore the offer of a learner of an earlier release."""
 
     def _on_digest_pull(self, source: Address, header: wire.Header, frame: bytes) -> None:
         self.backup.catch_up.on_pull(source, header.sender, read(DigestPull, frame))

@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
+from zkv.core import cluster_version
 from zkv.core.node.map_sync import MapSync
 from zkv.core.node.serving.guard import Guard
 from zkv.core.node.state import NodeState
@@ -21,7 +22,7 @@ from zkv.core.protocol.access import (
     protocol_refusal,
 )
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, UNIDENTIFIED, Address, ClientRoute
-from zkv.core.protocol.messages import Refused
+from zkv.core.protocol.messages import Refused, Welcome, read
 from zkv.core.protocol.wire import Malformed
 from zkv.core.transport.fragments import Fragments
 
@@ -43,6 +44,8 @@ class Intake:
     manager_handlers: Mapping[int, Handler]
     """The handlers for frames that are accepted only from the manager's address."""
     on_foreign_manager: Callable[[wire.Header], None]
+    _refused_manager: int | None = None
+    """The boot id of a manager whose release is too old for this node."""
 
     def receive(self, source: Address, frame: bytes) -> None:
         """Handle a frame, or keep it until its remaining fragments or a newer map have arrived."""
@@ -61,6 +64,8 @@ class Intake:
                 return
             if header.kind not in FREQUENT_KINDS:
                 state.timer.request()
+                if source in (MANAGER, PUBLISH) and not self._check_manager(header, frame):
+                    return
             if header.map_version != state.map.version and self.map_sync.defer_or_drop(source, header, frame):
                 return
             if header.kind in PEER_KINDS and not is_from_peer(source, header, state.map):
@@ -100,6 +105,17 @@ class Intake:
         if not self.state.users.is_current or source.user == UNIDENTIFIED:
             return None
         return header._replace(sender=self.guard.client_id(source, header.sender))
+
+    def _check_manager(self, header: wire.Header, frame: bytes) -> bool:
+        """Return whether to follow the manager that has sent a frame. Its WELCOME shows whether it is too old."""
+        if header.kind == wire.WELCOME:
+            settings = read(Welcome, frame).settings
+            has_formed = header.map_version != 0
+            refusal = cluster_version.manager_refusal(settings, self.state.cluster_version, has_formed=has_formed)
+            self._refused_manager = header.sender if refusal else None
+            if refusal:
+                self.map_sync.manager_link.on_refused(wire.UNSUPPORTED, refusal, self.state.now_ms)
+        return header.sender != self._refused_manager
 
     def _is_for_this_boot(self, header: wire.Header) -> bool:
         return header.target in (0, self.state.boot)  # 0 addresses any boot

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from typing import Final
 
-from zkv.core import features, quotas
+from zkv.core import cluster_version, quotas
 from zkv.core.keys import is_internal
 from zkv.core.node.entries import WalLocation, is_tombstone
 from zkv.core.node.events import DiskReport
@@ -136,7 +136,8 @@ class WalPort:
                         self._reset(ClusterSettings.from_wire(began.settings), record.cluster)
                         formers.clear()
                         self.recovered.discarded.clear()
-                    self.state.used_features |= features.SUPPORTED & features.enabled_in(record.settings)
+                    recorded = cluster_version.in_settings(record.settings)
+                    self.state.cluster_version = max(self.state.cluster_version, recorded)
                     if quotas.SETTING in record.settings:
                         self.state.quotas.merge(quotas.PolicyTable.unpacked(record.settings[quotas.SETTING]))
                     formers.update(dict.fromkeys((*record.formers, record.boot)))
@@ -165,10 +166,10 @@ class WalPort:
         if isinstance(latest, NodeStarted) and _is_still_restored(latest, self.state.map):
             is_restored = True
             age = latest.settings[RESTORED]
-            self.recovered.disk_age = DiskAge() if age is True else DiskAge(*age)  # releases before 0.5 write True
+            self.recovered.disk_age = DiskAge() if age is True else DiskAge(*age)  # True means that the age is unknown
         self.recovered.is_restored = is_restored
         self.recovered.is_incomplete = is_incomplete
-        is_new_copy = is_copy and not (has_run_here and copied)  # a release before 0.6 drops the record
+        is_new_copy = is_copy and not (has_run_here and copied)  # the header may lack the record
         self.recovered.find_originals(formers, copied, is_new_copy=is_new_copy, is_adopted=is_adopted)
         self.recovered.finish_recovery(self.state, list(formers), whole=whole and not is_new_copy)
         self.state.storage.store.chores.finish()
@@ -339,11 +340,10 @@ class WalPort:
         self.needs_header = False
         return pack_records(header_records(self.state, self.recovered))
 
-    def record_features(self, enabled: frozenset[str]) -> None:
-        """Remember the `enabled` features across restarts, for a manager that loses its state (SAFETY 30)."""
-        new = (enabled & features.SUPPORTED) - self.state.used_features
-        if new:
-            self.state.used_features |= new
+    def record_cluster_version(self, version: int) -> None:
+        """Remember the cluster version across restarts, for a manager that loses its state (SAFETY 30)."""
+        if version > self.state.cluster_version:
+            self.state.cluster_version = version
             self.repeat_header()
 
     def repeat_header(self) -> None:

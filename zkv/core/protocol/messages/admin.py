@@ -51,7 +51,7 @@ class StatusPull(NamedTuple):
     """Requests the status of the cluster from the manager, or the detailed statistics of a node."""
 
     census_age_ms: Number | None = None
-    """If set, a node adds the field `top`, and starts a census unless its last is younger. zkv 0.2 ignores this."""
+    """If set, a node adds the field `top`, and starts a census unless its last is younger."""
 
 
 @body_of(wire.STATUS, as_single_field)

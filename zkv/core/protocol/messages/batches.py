@@ -83,10 +83,7 @@ class WritesPart(NamedTuple):
 
 
 class SuffixesPart(NamedTuple):
-    """A `WritesPart` in which some values are only the suffix that an append has added (SAFETY 41).
-
-    It needs the feature `append-suffix`.
-    """
+    """A `WritesPart` in which some values are only the suffix that an append has added (SAFETY 41)."""
 
     client: Number
     batch: Number
@@ -273,7 +270,7 @@ Part = (
     | PinsPart
 )
 PARTS: Final = (WritesPart, AdoptPart, ActivePart, DropPart, BackfillPart, SessionsPart, HistoryPart, NoOpResultsPart)
-"""The part types of the first release, indexed by their number."""
+"""The part types with consecutive numbers."""
 PART_TYPES: Final[dict[int, type[Part]]] = {
     **dict(enumerate(PARTS)),
     15: SuffixesPart,

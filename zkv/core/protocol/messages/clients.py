@@ -19,13 +19,14 @@ from zkv.core.protocol.codegen import (
     U8s,
     U16s,
     U64s,
+    as_map,
     as_single_field,
     nested,
     number_up_to,
     open_ended,
     with_optional_last,
 )
-from zkv.core.protocol.messages.encoding import Count, Id, Record, body_of
+from zkv.core.protocol.messages.encoding import Count, Id, Record, ShortText, body_of
 
 
 @body_of(wire.REFUSED)
@@ -62,6 +63,13 @@ class Hello(NamedTuple):
 
     sent: Any
     """An opaque value that the reply echoes."""
+
+
+@body_of(wire.HELLO, as_map)
+class ClientHello(NamedTuple):
+    """A client's HELLO to the manager, which refuses a client that is too old. It is sent as a map."""
+
+    release: ShortText
 
 
 def released_watermark(sent: object) -> int | None:

@@ -124,15 +124,15 @@ class Join(NamedTuple):
     """If set, the node is not joining yet: it is still replaying its WAL, and this is the fraction done."""
     host: Text | None = None
     version: ShortText | None = None
-    """The version of zkv that the node runs; None means 0.1."""
+    """The release of zkv that the node runs. A node that states none is refused."""
     features: Texts | None = None
-    """The features that the node supports (`zkv.core.features`)."""
+    """Filled in and read only through `zkv.migrations`."""
     restored: Flag | None = None
     """Whether the recovered data is known to come from a backup."""
     sent_ms: Real | None = None
     """The node's boot clock, for the WELCOME to echo."""
     stale: Annotated[Sequence[CopyReport], array_of(CopyReport)] | None = None
-    """The copies that an operator can adopt. Since release 0.5, a JOIN with `formers` always has this field."""
+    """The copies that an operator can adopt. A JOIN with `formers` always has this field."""
     disk_version: Number | None = None
     """The version of the last map in the WAL, or in the backup, that the recovered data comes from."""
     disk_nodes: Number | None = None

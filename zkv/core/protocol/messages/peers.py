@@ -133,18 +133,9 @@ class ReadReturn(_Token):
     __slots__ = ()
 
 
-@body_of(wire.OFFER)
-class Offer(NamedTuple):
-    """The large values that a learner of a release before 0.6 still has. A primary ignores it, and sends them."""
-
-    shard: Number
-    epoch: Number
-    digests: U64s
-
-
 @body_of(wire.DIGEST_PULL)
 class DigestPull(NamedTuple):
-    """Asks a learner for the digests of the entries that it has kept of these shards. It needs `catch-up`."""
+    """Asks a learner for the digests of the entries that it has kept of these shards."""
 
     token: Number
     start: Number
@@ -196,7 +187,7 @@ class Resolve(NamedTuple):
     home: Number
     participant: Number
     others: Numbers | None = None
-    """Further participants, for each of which the same message is meant. It needs the feature `direct-outcomes`."""
+    """Further participants, for each of which the same message is meant."""
 
     @property
     def shard(self) -> int:

@@ -97,36 +97,38 @@ SIDE_PORTS: Final = (HEARTBEAT_PORT, MAP_PORT)
 """The names of the ports that the manager has besides its main one."""
 
 
-@body_of(wire.HELLO, partial(open_ended, appended=10, omitted=5))
+@body_of(wire.HELLO, partial(open_ended, appended=11))
 class Announcement(NamedTuple):
-    """The body of the HELLO that a member sends to its manager about once a second. A manager of zkv 0.1 ignores it.
+    """The body of the HELLO that a member sends to its manager about once a second.
 
-    From the WELCOME that answers it, the node takes the enabled features and the settings that `--amend` can change.
+    From the WELCOME that answers it, the node takes the cluster version and the settings that `--amend` can change.
     """
 
     version: ShortText
     features: Texts
+    """This field and `enabled` are filled in and read only through `zkv.migrations`."""
     disk_error: ShortText
     """The problem with the node's disk: "full", "failed" or "rewriting", or "" if there is none."""
     enabled: Texts
-    """The features that a manager of this cluster has told the node are enabled."""
     memory: Annotated[MemoryReport, nested(MemoryReport)] | None = None
     settings: Annotated[SettingsReport, nested(SettingsReport)] | None = None
     users: Number | None = None
     """The digest of the node's table of users."""
     sent_ms: Real | None = None
-    """The node's boot clock, for the WELCOME to echo. Releases before 0.4 send neither this nor `time_bound`."""
+    """The node's boot clock, for the WELCOME to echo."""
     time_bound: Annotated[TimeBound, nested(TimeBound)] | None = None
     stalls: Annotated[StallReport, nested(StallReport)] | None = None
-    """None if the node has no stall, or runs a release before 0.4."""
+    """None if the node has no stall."""
     policies: Number | None = None
     """The digest of the node's table of policies, or None if the cluster has never had a policy."""
     outliers: Annotated[OutlierReport, nested(OutlierReport)] | None = None
-    """None if the node has no outlier, or the feature `ONE_SHARD` is not enabled."""
+    """None if the node has no outlier."""
     is_dumped: Flag | None = None
     """True if a running dump needs the node to remain the primary of its shards (SAFETY 49)."""
     unconnected: Texts | None = None
     """The `SIDE_PORTS` to which the node has no connection, if there are any (SAFETY 31)."""
+    cluster_version: Number | None = None
+    """The highest cluster version that a manager has told the node."""
 
 
 DURABILITIES: Final = ("none", "process", "disk")

@@ -93,7 +93,7 @@ class TallyPull(NamedTuple):
     enough_bytes: Number
     """The receiver need not look for more evictable keys than this."""
     spare_bytes: Number | None = None
-    """If set, the receiver gives up its unused allowance beyond this. It needs the feature `quota-bids`."""
+    """If set, the receiver gives up its unused allowance beyond this."""
 
 
 @body_of(wire.TALLY, with_optional_last)

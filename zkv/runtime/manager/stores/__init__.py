@@ -4,7 +4,6 @@ Modules:
     interface      the `StateStore` protocol that every store implements
     shared         opens the store that several managers share, given its URL
     sqlite         a local file for a single manager; the default
-    format4        migrates that file from the previous format
     etcd           a store in etcd, for several managers
     etcd_client    etcd requests, with failover between members and authentication
     etcd_gateway   the JSON transport to etcd

@@ -20,9 +20,9 @@ from zkv.core.disk_room import MIB
 from zkv.core.manager.state.election import HEAD
 from zkv.core.manager.state.pages import FORMAT, DamagedState, Pages, StatePages
 from zkv.errors import SettingError, UsageError
+from zkv.migrations import manager_format4
 from zkv.runtime.files.lock import LocksUnsupported, check_record_locks
 from zkv.runtime.files.reserve import KEPT_FILES, UNIT_BYTES, Reserve, is_short_of_space, release_kept_space
-from zkv.runtime.manager.stores import format4
 from zkv.runtime.manager.stores.interface import StoreUnavailable
 
 logger = logging.getLogger("zkv.manager")
@@ -90,10 +90,7 @@ class Sqlite:
                 self._db.execute(f"PRAGMA {pragma}").fetchall()
             self._db.execute("BEGIN EXCLUSIVE")
             self._db.execute("CREATE TABLE IF NOT EXISTS pages (name TEXT PRIMARY KEY, version INTEGER, body BLOB)")
-            # A release that ignored format 4 may have stored a newer cluster in the same file. If so, keep that one.
-            migrates = has_format4 and not self._db.execute("SELECT 1 FROM pages WHERE name = 'cluster'").fetchone()
-            if migrates:
-                format4.migrate(self._db)
+            migrates = has_format4 and manager_format4.migrate(self._db)
             self._version: int = self._db.execute("SELECT max(version) FROM pages").fetchone()[0] or 0
             self._pages = dict(self._db.execute("SELECT name, body FROM pages"))
             StatePages(self._pages)
@@ -102,14 +99,14 @@ class Sqlite:
             self.close()
             raise
         if migrates:
-            logger.info("migrated %s from format %s to format %d", self._path, format4.FORMAT, FORMAT)
+            logger.info("migrated %s from format %s to format %d", self._path, manager_format4.FORMAT, FORMAT)
 
     def _check_tables(self) -> bool:
         """Return whether the file has the tables of format 4. Raises UsageError if its format is unknown."""
         tables = sorted(name for (name,) in self._db.execute("SELECT name FROM sqlite_master WHERE type = 'table'"))
         if "meta" in tables:
             (number,) = self._db.execute("SELECT max(value) FROM meta WHERE key = 'format'").fetchone()
-            if number == format4.FORMAT:
+            if number == manager_format4.FORMAT:
                 return True
             found = f"format {number}"
         elif tables and "pages" not in tables:
@@ -117,8 +114,9 @@ class Sqlite:
         else:
             return False
         raise UsageError(
-            f"the manager's state in {self._path} has {found}, but this version of zkv reads formats {format4.FORMAT} "
-            f"and {FORMAT}: use the version of zkv that wrote it, or choose another directory with --state-dir"
+            f"the manager's state in {self._path} has {found}, but this version of zkv reads formats "
+            f"{manager_format4.FORMAT} and {FORMAT}: use the version of zkv that wrote it, or choose another directory "
+            "with --state-dir"
         )
 
     @classmethod

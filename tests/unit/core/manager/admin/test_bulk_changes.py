@@ -3,7 +3,7 @@
 import pytest
 
 from tests.unit.core.manager.harness import ManagerHarness
-from zkv.core import features
+from zkv import __version__
 from zkv.core.manager.admin.bulk_changes import DETAIL_CHARS
 from zkv.core.manager.effects import Send
 from zkv.core.manager.event_log import CLIENT_EVENTS_BURST
@@ -21,7 +21,7 @@ CLERK = UserRoute.of(10, "clerk", b"F")
 def harness():
     harness = ManagerHarness()
     for name in "ABC":
-        harness.request(wire.HELLO, name, ["0.3.0", sorted(features.SUPPORTED), "", [], None, None, 0])
+        harness.request(wire.HELLO, name, [__version__, [], "", [], None, None, 0])
     harness.run(200)
     harness.admin("user-add", name="clerk", id=10, grants={"shop": True, "catalog": False})
     return harness

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.unit.core.manager.harness import CLUSTER, ManagerHarness, boot_of
-from zkv.core import features
+from zkv import __version__
 from zkv.core.manager.admin import user_commands
 from zkv.core.manager.effects import Persist, Send
 from zkv.core.manager.state.pages import DamagedState, StatePages
@@ -18,11 +18,10 @@ from zkv.runtime.client.admin_users import UserAdmin
 from zkv.runtime.transport.secret import Secret
 
 SHOP = {"name": "shop", "id": 10}
-OLD_FEATURES = sorted(features.SUPPORTED - {features.USERS})
 
 
 def announcement(digest):
-    return ["0.3.0", sorted(features.SUPPORTED), "", [], None, None, digest]
+    return [__version__, [], "", [], None, None, digest]
 
 
 def announce(harness, names="ABC"):

@@ -11,7 +11,6 @@ import pytest
 from tests.support.wording import check_wording
 from tests.unit.core.manager.harness import ManagerHarness, boot_of
 from zkv import __version__
-from zkv.core import features
 from zkv.core.manager.admin.full_nodes import describe_remedy
 from zkv.core.manager.admin.health import health_apart_from_memory
 from zkv.core.manager.idle_mode import IDLE_TICK_MS
@@ -25,7 +24,7 @@ from zkv.text.cluster import advice_text, remarks
 
 LIMIT = 10_000
 SMALL = 10
-ANNOUNCED = [__version__, sorted(features.SUPPORTED), "", []]
+ANNOUNCED = [__version__, [], "", []]
 """The fields of a HELLO that precede the memory report."""
 
 

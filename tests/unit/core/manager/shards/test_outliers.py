@@ -12,7 +12,6 @@ import pytest
 from tests.support.wording import check_wording
 from tests.unit.core.manager.harness import ManagerHarness, boot_of
 from zkv import __version__
-from zkv.core import features
 from zkv.core.manager.shards import outliers
 from zkv.core.manager.shards.heavy_shards import Handover, rearrange_around
 from zkv.core.placement.initial import Candidate, initial_placement
@@ -43,7 +42,7 @@ class OutlierHarness(ManagerHarness):
         self.names[boot_of(name)] = name
         self.heartbeating.add(name)
         body = {"name": name, "endpoint": f"tcp://{name}:1", "zone": self._zones.get(name, ""), "weight": 1.0}
-        body |= {"bound": True, "stack": 1, "version": __version__, "features": sorted(features.SUPPORTED)}
+        body |= {"bound": True, "stack": 1}
         return self.request(wire.JOIN, name, body, cluster=0)
 
     def run(self, duration_ms: float) -> None:
@@ -56,7 +55,7 @@ class OutlierHarness(ManagerHarness):
         sizes = {shard: self.sizes[shard] for shard in self.held(name) if shard in self.sizes}
         rates = {shard: self.rates[shard] for shard in self.led(name) if shard in self.rates}
         report = OutlierReport([*sizes], [*sizes.values()], [*rates], [*rates.values()]) if sizes or rates else None
-        hello = Announcement(__version__, sorted(features.SUPPORTED), "", [], outliers=report)
+        hello = Announcement(__version__, [], "", [], outliers=report)
         return self.frame(wire.HELLO, name, CODECS[Announcement].encode(hello))
 
     def held(self, name: str) -> list[int]:
@@ -227,7 +226,7 @@ def test_report_of_unknown_or_foreign_shards_is_ignored() -> None:
     harness = OutlierHarness(replicas=1)
     shards = [*harness.led("B")[:2], 10**9]
     report = OutlierReport(shards, [GIB], shards, [1000] * 3)
-    hello = Announcement(__version__, sorted(features.SUPPORTED), "", [], outliers=report)
+    hello = Announcement(__version__, [], "", [], outliers=report)
     harness.step([harness.frame(wire.HELLO, "A", CODECS[Announcement].encode(hello))])
     ManagerHarness.run(harness, 2 * HOLD_MS)
     assert not harness.manager.state.balancing.outliers.large | harness.manager.state.balancing.outliers.busy

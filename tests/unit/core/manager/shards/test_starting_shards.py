@@ -63,7 +63,7 @@ def test_restart_of_the_cluster_is_never_a_loss_however_long_the_replay_takes(is
         status = harness.manager.status()
         assert (status["health"], counts(harness), status["awaited"]) == ("unavailable", (2, 0), [])
         assert not lost_shards(harness.manager.map, status["starting_nodes"])
-        lines = [line for line in remarks(status) if not line.startswith(("versions", "features"))]
+        lines = remarks(status)
         check_wording("\n".join((headline(status), Summarizer().summarize(status, 0), *lines)))
         rejoin(harness, f"{names[0]}'", [names[0]])
         assert counts(harness)[1] == 0

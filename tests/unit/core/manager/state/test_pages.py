@@ -146,7 +146,7 @@ def test_invalid_file_and_unknown_format_are_reported(tmp_path: Path) -> None:
         Sqlite(tmp_path)
     path.unlink()
     with closing(Sqlite(tmp_path)) as store, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(pages, "FORMAT_WITHOUT_FEATURES", 99)
+        patch.setattr(pages, "FORMAT", 99)
         write(store, CREATE)
     with pytest.raises(UsageError, match=r" 99\b"):
         Sqlite(tmp_path)

@@ -26,12 +26,14 @@ TABLES: Final = ("meta", "members", "shards", "filled", "events")
 _UNPARSABLE: Final[tuple[type[Exception], ...]] = (*UNPARSABLE, LookupError)
 
 
-def migrate(db: sqlite3.Connection) -> None:
-    """Populate the `pages` table from the old tables, and then drop them.
+def migrate(db: sqlite3.Connection) -> bool:
+    """Populate the `pages` table from the old tables, and then drop them. Return whether that was needed.
 
     Dropping them makes the release that wrote format 4 reject the file instead of using an outdated shard map. Raises
     DamagedState, or SettingError if this version does not accept the stored settings.
     """
+    if db.execute("SELECT 1 FROM pages WHERE name = 'cluster'").fetchone():
+        return False  # a release that ignored format 4 has stored a newer cluster in the same file
     meta = dict(db.execute("SELECT key, value FROM meta"))
     try:
         pages = {}
@@ -46,6 +48,7 @@ def migrate(db: sqlite3.Connection) -> None:
     db.executemany("REPLACE INTO pages VALUES (?, 1, ?)", pages.items())
     for table in TABLES:
         db.execute(f"DROP TABLE {table}")
+    return True
 
 
 def _stored(db: sqlite3.Connection, meta: dict[str, str]) -> StoredState:

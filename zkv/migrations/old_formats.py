@@ -1,0 +1,26 @@
+"""The formats of the manager's pages and of the table of users that differ from today's only in their number.
+
+They are read as today's format, and are stored in it with their next change.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+
+def state_format(number: Any) -> Any:
+    """Return the format in which to read the manager's pages. Format 7 is format 8 without features."""
+    return 8 if number == 7 else number
+
+
+def users_format(number: Any) -> Any:
+    """Return the format in which to read a table of users. Format 1 is format 2 without one-shard namespaces."""
+    return 2 if number == 1 else number
+
+
+def users_digest_prefix(*, has_one_shard_grants: bool) -> int:
+    """Return the number that takes the place of the format in the digest of a table of users.
+
+    Release 0.7 packs a table in the lowest format that can hold it, and all members must compute the same digest.
+    """
+    return 2 if has_one_shard_grants else 1
