@@ -18,6 +18,7 @@ from tests.process.support import succeed
 from tests.support.processes import Children
 from tests.support.services import missing, start_etcd, until
 from zkv import Client
+from zkv.core.manager.effects import Persist
 from zkv.core.manager.state.election import head_of
 from zkv.core.manager.state.pages import StatePages
 from zkv.core.protocol.wire import pack_u64
@@ -93,12 +94,12 @@ def test_sqlite_state_of_a_release_opens_exactly_and_again(version, name, tmp_pa
     assert list(files_in(directory)) == ["manager.sqlite"]
 
 
-def test_state_of_release_0_2_has_format_8_and_its_features(tmp_path):
-    for pages in pages_in(copy_of("e55a988b", "run/data/manager", tmp_path)), etcd_pages("e55a988b"):
-        assert msgpack.unpackb(zlib.decompress(pages["cluster"]))["format"] == 8
-        assert " ".join(sorted(StatePages(pages).stored.features)) == (
-            "append-suffix collections incr-options keep-ttl transactions wal-3"
-        )
+@pytest.mark.parametrize(("release", "version"), [("9dc49daa", 0), ("e55a988b", 0), ("e4306bde", 0), ("94eaf29e", 7)])
+def test_state_of_a_release_has_version_7_only_with_all_features_and_is_rewritten_in_format_8(release, version):
+    pages = StatePages(etcd_pages(release))
+    assert pages.stored.cluster_version == version
+    page = msgpack.unpackb(zlib.decompress(pages.write([Persist(None)])["cluster"]))
+    assert (page["format"], page["cluster_version"], len(page["features"])) == (8, version, 45 if version else 0)
 
 
 def test_manager_on_format_4_keeps_its_cluster(format4):

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from tests.unit.core.manager.harness import ManagerHarness, boot_of
+from zkv import __version__
 from zkv.core.manager.effects import Effect, Publish
 from zkv.core.manager.idle_mode import IDLE_AFTER_MS, IdleMode
 from zkv.core.protocol import wire
@@ -84,7 +85,7 @@ def test_client_activity_or_peer_report_ends_idle_mode_within_a_heartbeat(kind: 
 def test_queries_do_not_end_idle_mode() -> None:
     harness = idle_cluster()
     harness.request(wire.STATUS_PULL, "F", None)
-    harness.request(wire.HELLO, "A", 1)
+    harness.request(wire.HELLO, "A", [__version__, [], "", []])
     harness.admin("advise")
     assert harness.manager.idle_mode.is_idle
     assert wire.BEACON not in {header.kind for header in harness.published}

@@ -8,19 +8,22 @@ import pytest
 
 from tests.support.wording import check_wording
 from tests.unit.core.manager.harness import CLUSTER, ManagerHarness, boot_of
+from zkv import __version__
 from zkv.core.manager.effects import Persist, Publish, Send
 from zkv.core.manager.membership.roster import DEAD_LIMIT
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Load
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
+from zkv.migrations import release_0_7
 
 
 def test_cluster_forms_when_all_nodes_have_joined() -> None:
     harness = ManagerHarness("ABC", join=False)
     (welcome, body), (kind, empty) = harness.join("A")
     assert welcome == wire.WELCOME
-    assert body == [harness.settings.to_wire() | {"features": ""}, "tcp://h:1", "tcp://h:2", 1, int(harness.now_ms)]
+    versions = {"cluster_version": 0, "manager_release": __version__, **release_0_7.SETTINGS}
+    assert body == [harness.settings.to_wire() | versions, "tcp://h:1", "tcp://h:2", 1, int(harness.now_ms)]
     assert kind == wire.MAP
     assert ShardMap.from_wire(empty) == ShardMap.empty(CLUSTER)
     harness.join("B")
@@ -140,7 +143,8 @@ def test_invalid_join_is_refused(body: Any) -> None:
 def test_repeated_requests_get_one_reply_per_step() -> None:
     """Otherwise a thousand queued requests would take seconds, during which no failure is detected."""
     harness = ManagerHarness()
-    requests = [harness.frame(kind, name, None) for kind in (wire.STATUS_PULL, wire.HELLO) for name in "AB"] * 50
+    bodies = {wire.STATUS_PULL: None, wire.HELLO: [__version__, [], "", []]}
+    requests = [harness.frame(kind, name, body) for kind, body in bodies.items() for name in "AB"] * 50
     kinds = [
         (effect.route, effect.frame[wire.KIND_OFFSET]) for effect in harness.step(requests) if isinstance(effect, Send)
     ]

@@ -5,12 +5,10 @@ import json
 import pytest
 
 from tests.unit.core.manager.harness import ManagerHarness, boot_of
-from tests.unit.core.manager.membership.test_feature_negotiation import ALL, join_upgraded, upgrade
 from zkv import __version__
 from zkv.core.manager.admin.health import has_only_disk_problems, health_apart_from_memory
 from zkv.core.manager.admin.stall_reports import BLOCKED_REPORT_MS
 from zkv.core.protocol import wire
-from zkv.core.protocol.codegen import open_ended
 from zkv.core.protocol.messages import CODECS, Announcement, StallReport
 from zkv.core.stalls import MAX_GAP_MS, STALL_MS, ProgressTimers, Stall, Wait
 from zkv.monitor.observer import View
@@ -19,9 +17,9 @@ from zkv.text.cluster import status_text
 from zkv.web.metrics import Metrics
 
 
-def announce(harness, name, *stalls, enabled=()):
+def announce(harness, name, *stalls):
     report = StallReport(*zip(*stalls, strict=True)) if stalls else None
-    body = CODECS[Announcement].encode(Announcement(__version__, ALL, "", enabled, stalls=report))
+    body = CODECS[Announcement].encode(Announcement(__version__, [], "", [], stalls=report))
     replies = harness.request(wire.HELLO, name, body)
     harness.run(1100)
     return [kind for kind, _ in replies]
@@ -46,19 +44,17 @@ def test_pause_of_the_observer_does_not_count():
     assert timers.observe([Wait("lease")], 60_000.0, MAX_GAP_MS) == [Stall("lease", duration_ms=int(MAX_GAP_MS))]
 
 
-def test_announcement_without_stalls_is_unchanged_and_an_earlier_manager_ignores_them():
-    plain = Announcement(__version__, ALL, "", [])
-    stalled = plain._replace(stalls=StallReport(["sync"], [0], [0], [6000]))
-    short, long = map(CODECS[Announcement].encode, (plain, stalled))
-    assert long[:-1] == short
-    assert open_ended(StallReport).decode([*long[-1], "a later column"]) == stalled.stalls
-    assert CODECS[Announcement].decode(short[:7]) == plain
+def test_stalls_in_an_announcement_may_have_further_columns():
+    report = StallReport(["sync"], [0], [0], [6000])
+    body = CODECS[Announcement].encode(Announcement(__version__, [], "", [], stalls=report))
+    body[Announcement._fields.index("stalls")].append("a later column")
+    assert CODECS[Announcement].decode(body).stalls == report
 
 
 @pytest.mark.parametrize("causes", ["", "a b", "\x1b[2J", "x" * 33, "a,b", ",".join("a" * 9), 7])
 def test_invalid_report_is_refused(causes):
     harness = ManagerHarness()
-    body = [__version__, ALL, "", [], None, None, None, None, None, [causes, *[wire.pack_u64([1])] * 3]]
+    body = [__version__, [], "", [], None, None, None, None, None, [causes, *[wire.pack_u64([1])] * 3]]
     assert [kind for kind, _ in harness.request(wire.HELLO, "A", body)] == [wire.REFUSED]
     harness.run(200)
     assert found(harness) == ("healthy", [])
@@ -118,23 +114,14 @@ def test_shard_that_the_placement_file_keeps_below_min_in_sync_is_not_healthy():
 
 
 def test_rolling_upgrade_has_no_stall():
-    harness = ManagerHarness(working=True)
+    harness = ManagerHarness(working=True, release="0.7.0")
     for name in "ABC":
         harness.run(2 * STALL_MS)
-        upgrade(harness, name)
+        harness.report_dead(name)
+        harness.join(f"{name}'", endpoint=f"tcp://{name}:2", node=name, release=__version__)
     harness.run_until_stable()
     assert found(harness) == ("healthy", [])
     assert not harness.events_of("stall")
-
-
-def test_feature_that_was_in_use_and_is_not_enabled_names_the_node_that_lacks_it():
-    harness = ManagerHarness("AB", join=False, working=True, replicas=2)
-    harness.join("A")
-    join_upgraded(harness, "B")
-    harness.run(200)
-    announce(harness, "B", enabled=ALL)
-    harness.run(STALL_MS + 1000)
-    assert found(harness) == ("degraded", [("A", "features")])
 
 
 @pytest.mark.parametrize(("cause", "is_disk"), [("sync", True), ("locks", False)])

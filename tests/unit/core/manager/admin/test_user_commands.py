@@ -133,13 +133,6 @@ def test_full_table_has_room_again_after_a_removal(harness, monkeypatch, limit):
     assert harness.admin("user-add", **blog)
 
 
-def test_users_are_refused_until_all_nodes_have_the_feature():
-    harness = ManagerHarness()
-    announce(harness, "AB")
-    assert "0.3" in harness.refusal("user-add", **SHOP)
-    assert "0.3" in harness.refusal("shared-secrets", on=False)
-
-
 def test_rule_57_announcement_to_an_earlier_manager_does_not_count(harness):
     """The nodes may have got a later change from that manager, which the state has lost."""
     delayed = [harness.frame(wire.HELLO, name, announcement(table_of(harness).digest)) for name in "ABC"]
@@ -150,14 +143,6 @@ def test_rule_57_announcement_to_an_earlier_manager_does_not_count(harness):
     harness.refusal("user-remove", **SHOP)
     announce(harness)
     assert harness.admin("user-remove", **SHOP)
-
-
-def test_old_node_cannot_join_while_a_manager_has_recovered_users_but_not_their_feature():
-    harness = ManagerHarness()
-    harness.request(wire.USERS, "A", UserTable(shared_secrets=False, shared_version=1).packed)
-    join = {"name": "D", "endpoint": "tcp://D:1", "zone": "", "weight": 1.0, "bound": True, "stack": 1}
-    ((kind, body),) = harness.request(wire.JOIN, "D", join | {"version": "0.2.0", "features": OLD_FEATURES}, cluster=0)
-    assert (kind, body[1]) == (wire.REFUSED, wire.UNSUPPORTED)
 
 
 def test_table_is_exchanged_only_with_members(harness):

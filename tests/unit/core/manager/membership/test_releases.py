@@ -68,7 +68,8 @@ def test_current_version_is_that_of_this_release():
 
 
 @pytest.mark.parametrize(
-    ("release", "version"), [(None, 0), ("x", 0), ("0.6.3", 6), ("0.7.0", 7), ("0.8.0.dev1", 8), ("0.10.0", 8), ("1.0", 8)]
+    ("release", "version"),
+    [(None, 0), ("x", 0), ("0.6.3", 6), ("0.7.0", 7), ("0.8.0.dev1", 8), ("0.10.0", 8), ("1.0", 8)],
 )
 def test_release_supports_the_version_of_its_number(release, version):
     assert cluster_version.of_release(release) == version
@@ -95,6 +96,7 @@ def test_version_rises_when_the_last_node_is_upgraded():
     assert (status["cluster_version"], status["held_back_by"]) == (PREVIOUS, ["C"])
     assert re.search(r"cluster version 7\b.*\bC\b", status_text(status))
     assert harness.disk.cluster_version == cluster_version.in_settings(welcome_settings(harness)) == PREVIOUS
+    harness.working = False
     upgrade(harness, "C")
     assert told_of_version(harness) == ["A'", "B'", "C'"]
     assert harness.disk.cluster_version == cluster_version.in_settings(welcome_settings(harness)) == CURRENT

@@ -9,7 +9,6 @@ import pytest
 
 from tests.support.wording import check_wording
 from tests.unit.core.manager.harness import ManagerHarness, boot_of
-from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Load
 
 MIB = 2**20
@@ -197,8 +196,6 @@ def test_map_stabilizes_after_each_change_under_memory_pressure(shards: int, rep
 
     def restart_manager() -> None:
         harness.start_manager(2)
-        for name in sorted(harness.heartbeating):
-            harness.request(wire.HELLO, name, 1234.5)  # features wait until the nodes have announced their release
 
     for change in (
         lambda: harness.report_dead("B"),
