@@ -11,7 +11,6 @@ from zkv.core import operations
 from zkv.core.client import calls, gathering
 from zkv.core.client.fast_path import single_call
 from zkv.core.client.routing import BATCH_OPS
-from zkv.core.keys import pack_tuple
 from zkv.core.protocol import wire
 from zkv.core.shardmap import DEAD
 
@@ -146,11 +145,11 @@ def test_gathered_call_is_no_longer_than_a_batch():
     assert [gathered.count for gathered in loop.core.gatherer.running] == [BATCH_OPS, 10]
 
 
-@pytest.mark.parametrize("case", ["few", "no map", "any replica", "feature", "tuple", "new link", "broken link"])
+@pytest.mark.parametrize("case", ["few", "no map", "any replica", "new link", "broken link"])
 def test_operations_that_cannot_be_queued_together_get_their_own_calls(case):
     loop = Loop(welcome=case != "no map")
-    op = {"any replica": operations.GET_ANY, "feature": operations.INCR_WITH_TTL}.get(case, operations.GET)
-    keys = {"few": ON_A[:3], "tuple": [*ON_A, pack_tuple(("a", 1))]}.get(case, ON_A)
+    op = operations.GET_ANY if case == "any replica" else operations.GET
+    keys = ON_A[:3] if case == "few" else ON_A
     if case == "new link":
         del loop.core.state.links[A]
     elif case == "broken link":

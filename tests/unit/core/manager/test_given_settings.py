@@ -4,8 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from tests.mutations.test_time_and_recovery import JOIN, StateStore
-from tests.unit.core.manager.harness import CLUSTER, ManagerHarness
+from tests.mutations.test_time_and_recovery import StateStore
+from tests.unit.core.manager.harness import CLUSTER, ManagerHarness, boot_of
+from zkv import __version__
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.state.given_settings import GivenSettings
 from zkv.core.manager.state.leadership import Leadership
@@ -14,6 +15,10 @@ from zkv.core.protocol import wire
 from zkv.core.settings import CHANGEABLE, LIVE, ClusterSettings, ManagerConfig, settings_of
 
 FIRST = ClusterSettings(nodes=1, replicas=1, shards=2)
+JOIN = (
+    b"A",
+    wire.encode(wire.JOIN, 0, boot_of("A"), 0, 0, {"name": "A", "endpoint": "tcp://A:1", "version": __version__}),
+)
 
 
 def given(amend="variable", shard_map=None, **values):

@@ -249,7 +249,7 @@ def test_status_describes_nodes_memory_and_health() -> None:
         "weight": 1.0,
         "placed_weight": 1.0,
         "disk_trouble": "",
-        "version": "0.1.0",
+        "version": __version__,
         "draining": False,
         "primaries": 1,
         "backups": 1,

@@ -89,8 +89,9 @@ class Releases:
         """Return the version if it has risen since the last call. The caller must store it."""
         if self.version == self._stored_version:
             return None
+        if self._stored_version != UNKNOWN:
+            self._log.add("version", f"the cluster version has risen to {self.version}", cluster_version=self.version)
         self._stored_version = self.version
-        self._log.add("version", f"the cluster version is {self.version}", cluster_version=self.version)
         return self.version
 
     def holding_back(self, members: Mapping[int, Member]) -> list[str]:

@@ -101,7 +101,7 @@ def test_version_rises_when_the_last_node_is_upgraded():
     assert told_of_version(harness) == ["A'", "B'", "C'"]
     assert harness.disk.cluster_version == cluster_version.in_settings(welcome_settings(harness)) == CURRENT
     assert harness.manager.status()["held_back_by"] == []
-    assert [event.data["cluster_version"] for event in harness.events_of("version")] == [PREVIOUS, CURRENT]
+    assert [event.data["cluster_version"] for event in harness.events_of("version")] == [CURRENT]
 
 
 def test_version_is_stored_before_any_frame_shows_it():

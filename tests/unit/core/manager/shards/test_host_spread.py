@@ -193,7 +193,7 @@ def test_second_host_gets_a_copy_of_every_shard() -> None:
     status = harness.manager.status()
     worst = status["stakes"]["hosts"][0]
     assert (worst["name"], worst["lost_shards"]) == ("x", 6)
-    check_wording(remarks(status)[-4])
+    check_wording(remarks(status)[-2])
     harness.backfilling = True
     harness.load |= {"A": Load(keys=30), "B": Load(keys=30)}
     harness.run_until_stable()
