@@ -58,9 +58,14 @@ class Dumper:
         self._bench = bench
         self._sink = io.BytesIO()
         scan_ids = count(1)
-        self._writer = SnapshotWriter(self._sink, DUMP_HEAD, lambda bits: next(scan_ids), Cut([0], False, [None]))
+        self._writer = SnapshotWriter(self._sink, DUMP_HEAD, lambda bits: next(scan_ids), self._cut_at("P"))
+
+    def _cut_at(self, primary):
+        return Cut([self._bench.node(primary).state.storage.store.positions[0]])
 
     def fetch_page(self, primary):
+        if self._writer.has_lost_cut:
+            self._writer.restart_all(self._cut_at(primary))
         request = self._writer.next_request()
         scan_id = request.values[0] >> wire.SCAN_MODE_BITS
         self._bench.advance(1)

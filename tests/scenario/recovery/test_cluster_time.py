@@ -119,7 +119,7 @@ def test_rule_28_nodes_of_earlier_releases_get_no_echo_and_give_a_restarted_mana
     assert abs(time_at(cluster.nodes["server1"]) - time_at(manager)) <= 10
 
 
-def test_rule_28_welcome_that_announces_features_has_no_time():
+def test_rule_28_welcome_that_announces_the_cluster_version_has_no_time():
     cluster, welcomes = ManagedCluster(), []
     send = cluster.network.send
 

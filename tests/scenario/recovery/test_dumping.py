@@ -9,6 +9,7 @@ from tests.scenario.harness import S2, T2, S, T
 from tests.scenario.transaction_calls import NEW, OLD, ROW1, Runner, Steps, cluster, put, values, write_both
 from zkv.core.keys import mark_key
 from zkv.core.node.execution import dump_barrier
+from zkv.core.node.execution.step_executor import RESOLVER
 from zkv.core.operations import ABORT, BARRIER, PREPARE, RELEASE, SCAN
 from zkv.core.protocol.dump_rounds import DRAIN, HOLD, Round
 from zkv.dump import dumping
@@ -50,19 +51,20 @@ def delay_hold_at_q(dumper, action):
         action()
         dumper.bench.heal(fault)
 
-    dumper.at(
-        BARRIER,
-        3 if dumper.bench.node("P").state.storage.store.locks.marks else 2,
-        lambda: setattr(dumper, "submit", submit),
-    )
+    dumper.at(BARRIER, 2, lambda: setattr(dumper, "submit", submit))
 
 
 def marked_cluster():
-    """Return a cluster in which a transaction has written S2 and T2, so that both shards have a mark."""
+    """Return a cluster with S2 and T2, in which both shards hold a mark, as stored data may."""
     bench = cluster()
     steps = Steps(bench, "earlier")
     assert [steps.prepare("s", put(S2)).status, steps.prepare("t", put(T2)).status] == ["OK", "OK"]
     steps.run(start=2)
+    for pid, shard in (("P", 0), ("Q", 1)):
+        executor = bench.node(pid).resolver.steps
+        executor.apply(RESOLVER, shard, [(mark_key(shard), 0, 0)], executor.next_version(shard))
+    bench.advance(200)
+    assert all(bench.node(pid).state.storage.store.locks.marks for pid in "PBQC")
     return bench
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
 from tests.support.wording import check_wording
-from zkv.core import features
+from zkv.core import cluster_version
 from zkv.core.manager.admin.commands import execute
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.protocol import wire
@@ -443,8 +443,8 @@ def test_nodes_restored_under_a_newer_manager_keep_their_data():
 
 
 @pytest.mark.parametrize("nodes_restart", [False, True])
-def test_features_are_enabled_when_a_cluster_that_lost_its_manager_and_a_node_is_healthy(nodes_restart):
-    """The lost node is never proven dead, so it could be one of an earlier release."""
+def test_version_is_restored_when_a_cluster_that_lost_its_manager_and_a_node_is_healthy(nodes_restart):
+    """The lost node is never proven dead, so it would hold back a version that the others had forgotten."""
     cluster = Durable()
     cluster.advance(2000)
     cluster.crash_manager()
@@ -456,7 +456,7 @@ def test_features_are_enabled_when_a_cluster_that_lost_its_manager_and_a_node_is
     cluster.start_nodes("server1", "server2")
     assert cluster.until(lambda: cluster.manager.core.health().health == "healthy")
     assert cluster.map.members[lost.boot].state != DEAD
-    assert cluster.durable.features == features.SUPPORTED
+    assert cluster.durable.cluster_version == cluster_version.CURRENT
     assert cluster.manager.core.users.is_decided
     assert cluster.manager.core.clock.is_known
     assert cluster.read() == OLD

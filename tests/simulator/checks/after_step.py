@@ -20,8 +20,10 @@ from tests.simulator.checks.replies import ReplyChecker
 from tests.simulator.direct import pid_of
 from tests.simulator.network import VirtualClock
 from tests.simulator.processes import ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess
+from zkv.core import cluster_version
 from zkv.core.client.links import CLOCK_DRIFT
 from zkv.core.clock_accuracy import FAST_MS
+from zkv.core.manager.effects import StoredState
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import Ack, Filled, ReadReturn, WritesPart, read
@@ -46,6 +48,7 @@ class CheckedCluster(Protocol):
     processes: dict[str, SimulatedProcess]
     nodes: dict[str, NodeProcess]
     by_boot: dict[int, NodeProcess]
+    state_history: list[StoredState]
 
 
 class StepChecker:
@@ -58,6 +61,7 @@ class StepChecker:
         self._leases = leases
         self._commits = commits
         self._replies = replies
+        self._stored_version = cluster_version.UNKNOWN
 
     def check_frame(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
         """Check a frame that a node sends, before it is delivered."""
@@ -83,6 +87,7 @@ class StepChecker:
     def check_node(self, process: NodeProcess, applied: list[WritesPart]) -> None:
         """Check a node after a step in which it applied the writes `applied`."""
         self._check_first_time(process)
+        self._check_cluster_version(process)
         self._check_changes(process, applied)
         self._check_single_primary(process)
         self._replies.check_shown()
@@ -130,6 +135,16 @@ class StepChecker:
             self._commits.check_fenced(core, core.retracted)
         if core.read_leases._held:
             self._leases.check_reads(process, now_ms)
+
+    def _check_cluster_version(self, process: NodeProcess) -> None:
+        """Check that a node knows no cluster version before a manager has stored it."""
+        known = process.core.state.cluster_version
+        if known <= self._stored_version:
+            return
+        stored = (state.cluster_version for state in self._sim.state_history)
+        self._stored_version = max(stored, default=cluster_version.UNKNOWN)
+        if known > self._stored_version:
+            raise Violation("wrong-version", f"{process.pid} knows cluster version {known}, which was never stored")
 
     def _check_first_time(self, process: NodeProcess) -> None:
         """Check that a node that has just learned cluster time is close to the manager that told it (SAFETY 28)."""

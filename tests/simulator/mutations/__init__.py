@@ -13,6 +13,7 @@
 - `missing_key_catalog`: mutations that overlook a write to a key that is missing before and after it.
 - `timer_catalog`: mutations that make a change of the timers unsafe.
 - `restore_catalog`: mutations that break the recovery from a lost or restored manager or node.
+- `version_catalog`: mutations that break the invariant of the cluster version.
 - `stop_catalog`: mutations that break the safety rule of planned stops.
 - `switch_catalog`: mutations that break the change of the number of shards.
 - `full_disk_catalog`: mutations that break the safety rules of full and failed disks.

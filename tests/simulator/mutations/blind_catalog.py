@@ -30,6 +30,7 @@ from tests.simulator.mutations import (  # noqa: F401
     timer_catalog,
     transaction_catalog,
     user_catalog,
+    version_catalog,
     wait_catalog,
     work_catalog,
 )

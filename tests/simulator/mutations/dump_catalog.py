@@ -16,8 +16,8 @@ def rule_49_only_transactions_kept_out(patch: Patch) -> None:
 
 
 @dump_mutation
-def rule_49_marks_not_compared(patch: Patch) -> None:
-    """A dump accepts a shard whatever its position and its mark are."""
+def rule_49_positions_not_compared(patch: Patch) -> None:
+    """A dump accepts a shard whatever its position is."""
     patch.set(barrier.Cut, "fits", lambda *_: True)
 
 

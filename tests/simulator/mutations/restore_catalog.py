@@ -85,8 +85,8 @@ def rule_30_settings_sent_before_comparison(patch: Patch) -> None:
 
 
 @disk_mutation
-def rule_30_features_not_recorded(patch: Patch) -> None:
-    """A node that restarts has forgotten which features the cluster uses."""
+def rule_30_cluster_version_not_recorded(patch: Patch) -> None:
+    """A node that restarts has forgotten the cluster version."""
     patch.set(NodeState, "recorded_settings", lambda self: self.settings.to_wire())
 
 

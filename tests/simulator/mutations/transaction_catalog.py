@@ -478,10 +478,10 @@ def rule_46_client_deletes_record_early(patch: Patch) -> None:
     """The client deletes the record although a participant has not finished."""
     former = TransactionAttempt._finish
 
-    def finish(self: TransactionAttempt, home: int, others: Mapping[int, Share], needs_versions: bool) -> _Sending:
-        finished = yield from former(self, home, others, needs_versions)
+    def finish(self: TransactionAttempt, others: Mapping[int, Share], needs_versions: bool) -> _Sending:
+        finished = yield from former(self, others, needs_versions)
         if len(finished) < len(others):
-            yield from self._clean_up(operations.FINISH, [home])
+            yield from self._clean_up(operations.FINISH, [self._home or 0])
         return finished
 
     patch.set(TransactionAttempt, "_finish", finish)
@@ -556,7 +556,7 @@ def rule_47_resolved_without_leases(patch: Patch) -> None:
 def rule_47_idle_nodes_do_not_resolve(patch: Patch) -> None:
     """An abandoned transaction does not end idle mode, in which nodes have no leases."""
     former = Resolver.__init__
-    patch.set(Resolver, "__init__", lambda self, steps, link, on_activity: former(self, steps, link, lambda: None))
+    patch.set(Resolver, "__init__", lambda self, steps, on_activity: former(self, steps, lambda: None))
 
 
 @transaction_mutation

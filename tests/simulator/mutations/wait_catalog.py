@@ -44,12 +44,6 @@ def rule_55_present_version_not_compared(patch: Patch) -> None:
     _replace_awaited_version(patch, lambda version, present: present)
 
 
-@transaction_mutation
-def rule_55_tombstone_not_compared(patch: Patch) -> None:
-    """A new interest in a missing key waits for the next write, although the key has come and gone."""
-    patch.set(keys, "is_deleted_after", lambda tombstone, version: False)
-
-
 @mutation
 def rule_55_earlier_events_not_searched(patch: Patch) -> None:
     """A new watch gets only the events that follow its registration."""

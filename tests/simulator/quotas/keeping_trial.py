@@ -91,7 +91,7 @@ class KeepingTrial(QuotaTrial):
         self._put(victim, 0.4)
         call("queue.put", [(b"job", 0, 0, 0, 0, False)])
         with self._keeping("the failure of a job"):
-            claims = [job[:2] for job in call("queue.take", 1, 60_000, None)]
+            claims = [job[:2] for job in call("queue.take_with_causes", 1, 60_000, None)]
             call("queue.release_with_cause", claims, 0, False, bytes(CAUSE_BYTES))
         call("queue.clear")
 

@@ -545,7 +545,8 @@ class Actions:
         """Scan one shard for all bytes keys, and then ask a watch for the events since the scan began."""
         shard = self.rng.randrange(self.sim.settings.shards)
         start_ms = self.sim.clock.now_ms
-        mode = next(self._numbers) << wire.SCAN_MODE_BITS | self.rng.choice((wire.SCAN_ENTRIES, wire.SCAN_FROZEN))
+        kind = self.rng.choice((wire.SCAN_ENTRIES, wire.SCAN_FROZEN | wire.FOR_DUMP))
+        mode = next(self._numbers) << wire.SCAN_MODE_BITS | kind
         lists = [key for key in self._lists() if self.shard_of(key) == shard]
         found: dict[Any, Any] = {}
         cursor: int | None = 0

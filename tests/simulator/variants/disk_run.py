@@ -40,6 +40,7 @@ from tests.simulator.variants.disaster_run import DisasterRun
 from tests.simulator.variants.operated_cluster import STATE_LOSSES
 from tests.simulator.wal_driver import MAX_LOST_APPENDS
 from tests.simulator.workload import APPEND, EXPIRE
+from zkv.core import cluster_version
 from zkv.core.epochs import MAPS_PER_MS_BITS, ORIGIN_MS
 from zkv.core.manager.effects import Persist
 from zkv.core.manager.membership import disk_reports
@@ -336,8 +337,10 @@ class DiskPart(Part):
 
     def check_settled(self) -> None:
         status = self.sim.manager.core.status()
-        if status["features"]["pending"] or "diverged" in status:
-            left = status["features"]["pending"] or status["diverged"]
+        left = status.get("diverged")
+        if status["cluster_version"] != cluster_version.CURRENT:  # all simulated nodes support it
+            left = "the cluster version"
+        if left:
             raise Violation("no-convergence", f"the manager has not recovered {left}: {self.run.describe_cluster()}")
 
     def _troubles(self) -> dict[str, str]:
