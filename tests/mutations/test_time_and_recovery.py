@@ -6,6 +6,7 @@ from itertools import count
 from tests.scenario.harness import Bench, S, enable_wal
 from tests.unit.core.manager.harness import CLUSTER, ManagerHarness, boot_of
 from tests.unit.core.manager.shards.test_disk_rejoin import rejoin
+from zkv import __version__
 from zkv.core.manager.effects import Persist, Publish, Send
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.state.election import Election, StoreRead, StoreReply
@@ -25,7 +26,15 @@ from zkv.dump.snapshots import SnapshotWriter
 KEYS = [key for key in (f"k{number}" for number in range(40)) if shard_of(key, 2) == 0][:6]
 DUMP_HEAD = Head(cluster=CLUSTER, shards=1, cluster_ms=1000, writer="test")
 TAKEOVER_MS = 1000.0
-MEMBER = {"name": "A", "endpoint": "tcp://A:1", "zone": "", "weight": 1.0, "bound": True, "stack": 1}
+MEMBER = {
+    "name": "A",
+    "endpoint": "tcp://A:1",
+    "zone": "",
+    "weight": 1.0,
+    "bound": True,
+    "stack": 1,
+    "version": __version__,
+}
 JOIN = b"A", wire.encode(wire.JOIN, 0, boot_of("A"), 0, 0, MEMBER)
 
 
