@@ -11,7 +11,7 @@ import pytest
 
 import zkv
 from tests.compat.releases import LAST, ROOT, extract, is_available
-from tests.process.support import STEADY, WAIT_S, as_flags, command, environment, succeed
+from tests.process.support import STEADY, WAIT_S, as_flags, command, environment, eventually, succeed
 from tests.support.gateway import RawClient
 
 pytestmark = pytest.mark.process
@@ -68,8 +68,7 @@ def test_launcher_of_the_last_release_restarts_todays_processes_with_its_flags(t
         manager = json.loads(succeed("launch", "status", "--json", place))["manager"]["endpoint"]
         succeed("client", "put", "color", "green", f"--manager={manager}")
         succeed("launch", "restart", "manager", place)
-        changed = succeed("admin", "set", "--memory-limit=1GiB", "--json", f"--manager={manager}")
-        assert json.loads(changed)["unconfirmed"] == []  # the nodes of the last release have today's fingerprint
+        succeed("admin", "set", "--memory-limit=1GiB", f"--manager={manager}")  # it waits for the nodes' fingerprints
         assert json.loads(succeed("launch", "upgrade", "--json", place))["restarted"] == ["server1", "server2"]
     finally:
         succeed("launch", "stop", place)
@@ -110,3 +109,24 @@ def test_servers_use_no_file_of_the_next_release(tmp_path, tmp_path_factory):
     logs = [path.read_text() for path in run_dir.rglob("*.log")]
     assert logs
     assert [log for log in logs if "Error" in log] == []
+
+
+def test_encrypted_cluster_and_its_backups_need_no_file_of_the_package(tmp_path_factory):
+    site, run_dir, backups = (tmp_path_factory.mktemp(name) for name in ("site", "run", "backups"))
+    shutil.copytree(ROOT / "zkv", site / "zkv")
+    place = f"--run-dir={run_dir}"
+    options = "--nodes=2", "--replicas=1", "--shards=2", "--secure", f"--backup-dir={backups}", "--backup-every=1s"
+    start = command("launch", "start", "--detach", "--port=0", place, *options, *as_flags(STEADY))
+    subprocess.run(start, env=environment(PYTHONPATH=str(site)), check=True)
+    try:
+        eventually(lambda: list(backups.glob("*.zkv")), "the first backup")
+        shutil.rmtree(site / "zkv")
+
+        succeed("client", "put", "color", "green", ZKV_RUN_DIR=str(run_dir))
+        succeed("admin", "drain", "server2", ZKV_RUN_DIR=str(run_dir))
+        assert succeed("client", "get", "color", "--raw", ZKV_RUN_DIR=str(run_dir)) == "green"
+        known = set(backups.glob("*.zkv"))
+        eventually(lambda: set(backups.glob("*.zkv")) - known, "another backup")
+    finally:
+        succeed("launch", "stop", place)
+    assert [path.name for path in run_dir.rglob("*.log") if "Error" in path.read_text()] == []

@@ -71,16 +71,14 @@ def set_settings(manager: str | None, timeout: float, json_: bool, yes: bool, **
             nodes = _wait_for_nodes(link, timeout)
     values = {name: getattr(new, name) for name in LIVE}
     own_limits = {node["name"]: node["own_limit_bytes"] for node in nodes if node["own_limit_bytes"] is not None}
-    unconfirmed = [node["name"] for node in nodes if changes and node["has_settings"] is None]
     show = print_result if changes else echo
     if json_:
-        show(as_json({"settings": values, "own_limits": own_limits, "unconfirmed": unconfirmed}))
+        # The list is always empty, because the command fails if a node does not confirm the change.
+        show(as_json({"settings": values, "own_limits": own_limits, "unconfirmed": []}))
         return
     show(" ".join(f"{_SETTINGS[name].flag} {_shown(value)}" for name, value in values.items()))
     for name, limit in own_limits.items():
         echo(f"{name} keeps the memory limit with which it was started: {_shown(limit) if limit else 'none'}")
-    if unconfirmed:
-        echo(f"These nodes have not reported their settings yet: {', '.join(unconfirmed)}")
 
 
 def _nodes_up(link: AdminLink) -> Sequence[NodeStatus]:
@@ -118,7 +116,7 @@ def _wait_for_nodes(link: AdminLink, timeout_s: float) -> Sequence[NodeStatus]:
 
     deadline_s = time.monotonic() + timeout_s
     for nodes in poll_until_settings_apply(link):
-        late = [node["name"] for node in nodes if node["has_settings"] is False]
+        late = [node["name"] for node in nodes if not node["has_settings"]]
         if late and time.monotonic() > deadline_s:
             raise TimedOut(
                 f"the manager has stored the settings, but {', '.join(late)} did not apply them within {timeout_s:g} s"

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.unit.core.manager.harness import ManagerHarness
-from zkv.core import features
+from zkv import __version__
 from zkv.core.manager.effects import Persist, Send
 from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings, ManagerConfig
@@ -46,16 +46,15 @@ def test_invalid_command_changes_nothing(changes):
 
 
 def test_status_says_which_nodes_have_applied_a_change():
-    harness = ManagerHarness("ABCD")
+    harness = ManagerHarness("ABC")
     old = harness.manager.settings
     harness.admin("set", eviction="lru")
     new = harness.manager.settings
-    release = ["0.3.0", sorted(features.SUPPORTED), "", [], None]
+    release = [__version__, [], "", [], None]
     harness.request(wire.HELLO, "A", [*release, [new.live_fingerprint, MIB]])
     harness.request(wire.HELLO, "B", [*release, [old.live_fingerprint, None]])
-    harness.request(wire.HELLO, "C", release[:4])
     nodes = [(node["has_settings"], node["own_limit_bytes"]) for node in harness.manager.status()["nodes"]]
-    assert nodes == [(True, MIB), (False, None), (None, None), (False, None)]
+    assert nodes == [(True, MIB), (False, None), (False, None)]
 
 
 def test_amendments_are_the_given_settings_that_are_not_kept():
