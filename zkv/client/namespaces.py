@@ -70,11 +70,11 @@ def in_namespace(namespace: str, plan: Any) -> Any:
     return plan
 
 
-def strip_namespace(prefix: StoredKey, keys: list[Any]) -> list[Any]:
+def strip_namespace(prefix: StoredKey, keys: Sequence[Any]) -> list[Any]:
     """Strip the namespace from the keys that a node returned for the stored prefix `prefix`. Tuple keys stay packed."""
     namespace, rest = split(prefix)
     if namespace is None:
-        return keys
+        return list(keys)
     if is_tuple(prefix):
         added = prefix_of(namespace).encode()
         return [without_partition_prefix(key, added) for key in keys]

@@ -19,8 +19,8 @@ from zkv.client.namespaces import stored_key
 from zkv.client.recipes.lock_record import LOCK_PREFIX
 from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.group_commit.groups import CommitGroups
+from zkv.client.transactions.portions import WAVE_BYTES
 from zkv.core import operations
-from zkv.core.limits import OLD_TRANSACTION_BYTES
 
 CALLERS = 100
 
@@ -323,7 +323,7 @@ def test_cancelled_holder_and_waiters_free_the_key_at_once(cluster):
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("size", [1, OLD_TRANSACTION_BYTES], ids=["small", "too-large-for-a-transaction"])
+@pytest.mark.parametrize("size", [1, WAVE_BYTES], ids=["small", "larger-than-a-wave"])
 @pytest.mark.parametrize("ttl_s", [None, 500])
 def test_update_of_a_hot_key_has_the_same_effect(cluster, size, ttl_s):
     with cluster.client(timeout_s=WAIT_S, namespace=f"hot{size}{ttl_s}") as kv:

@@ -9,7 +9,6 @@ import pytest
 
 from tests.process.support import cluster_of_module
 from tests.support.gateway import RawClient, Typed, error_of, gateway_in_thread
-from zkv.core import features
 from zkv.gateway import limits
 
 pytestmark = pytest.mark.process
@@ -111,23 +110,12 @@ def test_distant_expiry_is_accepted_as_by_redis(ask, redis, when):
 
 @every_way
 @pytest.mark.parametrize("command", [["incrbyfloat", "n"], ["hincrbyfloat", "h", "n"]], ids=["string", "hash"])
-@pytest.mark.parametrize("has_feature", [True, False])
-def test_sums_of_short_decimals_equal_those_of_redis(ask, redis, monkeypatch, send, command, has_feature):
-    if not has_feature:
-        monkeypatch.setattr(features, "GATEWAY_CALLS_2", "not enabled")
+def test_sums_of_short_decimals_equal_those_of_redis(ask, redis, send, command):
     for by in ("0.1", "0.2", "-0.3", "0.14", "1", "1e-3"):
         assert send(ask, *command, by) == send(redis, *command, by)
     rng = random.Random(1)
     for by in (f"{rng.uniform(0, 1000):.2f}" for _ in range(20)):  # Redis prints its own rounding error for these
         assert float(send(ask, *command, by)) == float(send(redis, *command, by))
-
-
-def test_commands_work_while_nodes_lack_the_feature(ask, monkeypatch):
-    monkeypatch.setattr(features, "GATEWAY_CALLS_2", "not enabled")
-    ask.pipeline([["sadd", "a", *numbered(2000)], ["pexpireat", "a", DATE_MS], ["rename", "a", "b"]])
-    assert (ask("spop", "b"), len(ask("spop", "b", 5))) == (b"1999", 5)
-    assert ask("pexpiretime", "b") == pytest.approx(DATE_MS, abs=20_000)
-    assert (ask("persist", "b"), ask("pexpiretime", "b"), ask("pexpiretime", "a")) == (1, -1, -2)
 
 
 def test_role_and_the_arguments_of_wait_equal_those_of_redis(ask, redis):

@@ -4,7 +4,6 @@ import pytest
 
 from tests.support.gateway import OK, Typed, error_of
 from zkv.codecs import PickleCodec
-from zkv.core import features
 from zkv.gateway import limits
 
 pytestmark = pytest.mark.process
@@ -29,14 +28,6 @@ def test_pop_with_a_count_is_not_cut_at_the_bytes_of_a_page(ask, kv):
     assert ask("lpop", "a", 3) == values
 
 
-@pytest.fixture(params=["node refuses", "transaction peeks"])
-def each_kind_of_pop(request, ask, monkeypatch):
-    ask("exists", "a")  # the gateway has now learned the features
-    if request.param == "transaction peeks":
-        monkeypatch.setattr(features, "GATEWAY_CALLS", "not enabled")
-
-
-@pytest.mark.usefixtures("each_kind_of_pop")
 def test_refused_pop_writes_nothing_and_any_number_is_popped(ask, kv):
     kv.deque("a", ttl_s=600).append({})
     before = kv.version("a")
@@ -48,7 +39,6 @@ def test_refused_pop_writes_nothing_and_any_number_is_popped(ask, kv):
     assert (error_of(ask("lpop", "b"))[:9], ask("llen", "b")) == ("WRONGTYPE", 1)
 
 
-@pytest.mark.usefixtures("each_kind_of_pop")
 @pytest.mark.parametrize("value", [None, True, [1], range(3), [range(3)]], ids=repr)
 def test_item_that_redis_cannot_show_stays_in_its_list(ask, cluster, namespace, value):
     pops = ["lpop a", "lpop a 2", "blpop a 0", "blpop b a 0", "lmove a b left left"]

@@ -8,7 +8,6 @@ import pytest
 from tests.process.support import cluster_of_module, eventually
 from tests.support.gateway import OK, RawClient, Typed, error_of, gateway_in_thread
 from tests.support.services import missing
-from zkv.errors import Unsupported
 from zkv.gateway import limits
 
 pytestmark = pytest.mark.process
@@ -192,7 +191,7 @@ def test_info_repeats_its_last_figures_while_the_cluster_is_away(steady_cluster,
         assert ask("config", "get", "maxmemory-policy") == [b"maxmemory-policy", b"noeviction"]
 
 
-def test_memory_usage_is_measured_by_the_node_or_else_estimated(ask, monkeypatch):
+def test_memory_usage_is_measured_by_the_node_or_else_estimated(ask):
     requests = [["memory", "usage", request[1], "SAMPLES", 0] for request in FILLING]
     uncommitted = ask.pipeline([["multi"], *FILLING, *requests, ["exec"]])[-1][len(FILLING) :]
     measured = ask.pipeline(requests)
@@ -201,14 +200,6 @@ def test_memory_usage_is_measured_by_the_node_or_else_estimated(ask, monkeypatch
     assert all(size / 3 < estimate < 3 * size for size, estimate in zip(measured, uncommitted, strict=True))
     assert ask("memory", "usage", "missing") == Typed("$", b"-1")
     assert error_of(ask("memory", "usage", "text", "samples")) == "ERR syntax error"
-
-    def refuse(*_):
-        raise Unsupported("the nodes are of an older release")
-
-    monkeypatch.setattr("zkv.gateway.commands.memory.read_size", refuse)
-    monkeypatch.setattr("zkv.gateway.monitoring.usage.read_usage", refuse)
-    assert ask.pipeline(requests) == uncommitted
-    assert "maxmemory_policy" not in info(ask)
 
 
 def test_redis_cli_finds_the_largest_key(gateway, ask, password):

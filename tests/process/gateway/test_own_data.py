@@ -173,8 +173,7 @@ def test_a_scan_whose_next_member_is_removed_still_returns_the_others(cluster, n
     assert set(found) >= {*NAMES[:999], *NAMES[1000:]}
 
 
-def test_a_cursor_that_the_last_release_has_stored_leads_to_the_end(ask, kv):
+@pytest.mark.parametrize("cursor", [1, 2**52, 2**53])
+def test_a_cursor_that_no_gateway_issues_starts_the_scan_again(ask, kv, cursor):
     kv.sorted_set("z").update(MEMBERS)
-    kv.put(("zkv:gateway:cursors", cursors.digest(0, "z"), cursor := cursors.digest("member 0999")), "member 0999")
-    following, page = ask("zscan", "z", cursor)
-    assert (following, page[::2]) == (b"0", NAMES[1000:])
+    assert ask("zscan", "z", cursor) == ask("zscan", "z", 0)

@@ -8,7 +8,6 @@ import pytest
 from tests.process.support import WAIT_S, eventually
 from tests.support.gateway import RawClient
 from zkv import AsyncClient, TimedOut
-from zkv.core import features
 from zkv.monitor.rates import combine_rates, rates_between
 from zkv.runtime.client.admin_link import AdminLink
 
@@ -51,10 +50,7 @@ async def wait_in_every_way(cluster, kv):
         assert [result for result in results if result and not isinstance(result, TimedOut | IndexError)] == []
 
 
-@pytest.mark.parametrize("polls", ["shared", "separate, as before zkv 0.3"])
-def test_no_kind_of_wait_counts_as_latency(cluster, gateway, kv, polls, monkeypatch):
-    if polls != "shared":
-        monkeypatch.setattr(features, "SHARED_WAITS", "unknown")
+def test_no_kind_of_wait_counts_as_latency(cluster, gateway, kv):
     kv.put("zkv:lock:leader", ["another process", 3600.0])
     kv.stream("log").group("redis")
 

@@ -286,7 +286,6 @@ def test_publisher_reads_no_jobs_of_the_backlog(connection, kv):
     before = kv.stats()["operations"]
     connection.Producer().publish(1, routing_key="backlog", declare=[Queue("backlog", ORDERS, "key")])
     assert kv.stats()["operations"] - before < 12
-    assert not backlog._legacy.migration.progress.has_scanned
 
 
 @pytest.mark.parametrize("flushed", ["", "kombu:", EXCHANGES, QUEUES])
@@ -376,8 +375,7 @@ def test_consumer_that_is_cancelled_in_a_batch_returns_the_rest(connection, othe
     assert (received, payloads(other, "jobs")) == ([*range(30)], [*range(30, 60)])
 
 
-def test_reply_queue_is_read_without_a_scan(connection, monkeypatch):
-    monkeypatch.setattr("zkv.client.recipes.queues.old_format.OldJobs.scan", None)
+def test_reply_queue_is_empty_until_it_gets_a_message(connection):
     with connection.SimpleQueue(Queue("replies", ORDERS, "key", auto_delete=True, expires=10)) as replies:
         with pytest.raises(replies.Empty):
             replies.get(timeout=0.01)
@@ -387,8 +385,8 @@ def test_reply_queue_is_read_without_a_scan(connection, monkeypatch):
 
 @pytest.mark.parametrize("is_loop_busy", [False, True])
 def test_poller_waits_for_the_remaining_queues_only_if_the_loop_stays_busy(monkeypatch, is_loop_busy):
-    tasks, control = (Mock(is_ready=False, declaration=name) for name in ("tasks", "control"))
-    topology = Mock(jobs_to_consume=lambda declaration, _: declaration)
+    tasks, control = (Mock(is_ready=False, declaration=Mock(stored_name=name)) for name in ("tasks", "control"))
+    topology = Mock(jobs=lambda stored_name, _: stored_name)
     waits = []
 
     def wait_for_any(queues, *_):

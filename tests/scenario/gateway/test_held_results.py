@@ -12,7 +12,6 @@ from tests.simulator.hosts.substitutes import MANAGER_ADDRESS
 from tests.support.hosts import outage
 from zkv import AsyncClient
 from zkv.client import for_gateway
-from zkv.core import features
 from zkv.gateway.execution import expiry
 
 DATE_MS = 10**12
@@ -74,17 +73,6 @@ async def test_rule_28_date_reads_back_and_is_kept_whatever_the_clocks_differ_by
     await asyncio.sleep(0.4)  # the gateway measures the time again
     assert await client("pexpiretime a") == until_ms
     assert -30 < await client("pttl a") - (until_ms - date_ms()) < 120
-
-
-@holding_all
-async def test_date_is_converted_after_the_outage_while_nodes_lack_the_feature(part, monkeypatch):
-    set_date(part, monkeypatch)
-    monkeypatch.setattr(features, "FIXED_EXPIRIES", "not-enabled")
-    (client,) = await connect(part, 1)
-    async with outage(part):
-        client.send(f"set a 1 pxat {2 * DATE_MS}")
-    assert await client.read() == "OK"
-    assert await client("pexpiretime a") == pytest.approx(2 * DATE_MS, abs=20)
 
 
 @pytest.mark.parametrize("items", ["a b c", "a b a c d e"], ids=["emptied", "longer"])

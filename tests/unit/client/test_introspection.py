@@ -4,9 +4,7 @@ import asyncio
 import inspect
 import pickle
 import re
-from itertools import permutations
-from types import new_class
-from typing import Generic, TypeVar, get_args, get_origin, get_overloads, get_type_hints
+from typing import get_args, get_origin, get_overloads, get_type_hints
 from unittest.mock import AsyncMock, Mock, create_autospec, patch
 
 import pytest
@@ -69,14 +67,6 @@ def test_generic_classes_take_arguments_at_run_time():
         assert get_origin(cls[str]) is cls
     for cls in (zkv.Hash, zkv.AsyncHash, zkv.Map):
         assert get_args(pickle.loads(pickle.dumps(cls[str, int]))) == (str, int)
-
-
-def test_subclass_may_name_generic_before_or_after_a_generic_class():
-    item = TypeVar("item")
-    for name in zkv.__all__:
-        if name.removeprefix("Async") in GENERIC.split() and name != "Handle":  # that has always derived from Generic
-            for bases in permutations([Generic[item], getattr(zkv, name)]):
-                assert get_args(new_class("Typed", bases)[int]) == (int,)
 
 
 def test_literals_list_the_valid_values():

@@ -93,7 +93,6 @@ def test_scan_resumes_after_timeout() -> None:
 
 def test_flush_reports_progress() -> None:
     harness = ClientHarness((A, B), (A, B))
-    harness.core.state.gate.learn(frozenset(), harness.now_ms)  # a cluster that reports no positions
 
     class Scanner(FlushOperations):
         namespace = None
@@ -108,9 +107,11 @@ def test_flush_reports_progress() -> None:
     reported: list[int] = []
     deleted = FakeFrontEnd(harness).run(
         FlushOperations.flush.plan(Scanner(), "k", progress=reported.append),  # type: ignore[arg-type]
+        lambda: harness.reply(harness.request(), [5, 5]),  # the positions of the shards
         lambda: multi_shard(scan_reply(S, S2, omitted=[1])),
         lambda: delete(wire.OK, wire.UNMET),
         lambda: multi_shard(scan_reply(T)),
         lambda: delete(wire.OK),
+        lambda: harness.reply(harness.request(), [0]),  # the end of the flush
     )
     assert (deleted, reported) == (2, [1, 2])

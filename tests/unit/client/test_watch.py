@@ -1,7 +1,8 @@
 """Step-by-step tests of a watch: what it requests from each node, and how it handles the replies.
 
 The test runs the steps in place of a client front end, and acts as all nodes. Keys S, S2 and S3 are in shard 0, and T
-is in shard 1, as in `tests.unit.core.client.harness`.
+is in shard 1, as in `tests.unit.core.client.harness`. Most tests keep the shards in backoff, where they get ordinary
+polls. tests/scenario/waits has the tests of shared waits.
 """
 
 from __future__ import annotations
@@ -17,10 +18,11 @@ from zkv import Event
 from zkv.client.events import tokens_plan, watch_plan
 from zkv.client.plans import Begin, Cancel, FetchMap, Many, Pause, WaitAny
 from zkv.client.polling import polls
+from zkv.client.polling.key_watch import KeyWatch
 from zkv.client.recipes.waits import WaitOperations
 from zkv.client.translate import call_of, outcome_of
 from zkv.client.watch import Watch, WatchOperations
-from zkv.core import features, operations
+from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.sending import STEP_OPS, WINDOW
 from zkv.core.client.waits.results import store_doubt
@@ -35,13 +37,6 @@ PUT, DELETE, EXPIRE = wire.PUT_EVENT, wire.DELETE_EVENT, wire.EXPIRE_EVENT
 def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable the backoff. No time passes in these tests, so every reply would otherwise count as an early one."""
     monkeypatch.setattr(polls, "BACKOFF_S", 0.0)
-
-
-def formed_cluster() -> ClientHarness:
-    """Return a client that has been told that its cluster has no features."""
-    harness = ClientHarness()
-    harness.welcome(map_version=1)
-    return harness
 
 
 class FakePendingCall:
@@ -73,12 +68,6 @@ class FakeFrontEnd:
         self.harness = harness
         self.pauses: list[float] = []
         self.cancelled: list[Any] = []
-
-    def _shares_waits(self) -> bool:
-        return False
-
-    def _knows_feature(self, name: str) -> bool:
-        return False
 
     def begin(self, plan: Many[Any], timeout_ms: float = 2000.0) -> Call:
         call = self.harness.core.submit(call_of(plan, self.harness.now_ms, timeout_ms))
@@ -130,12 +119,24 @@ class WatchHarness:
     """A watch that starts at version 100 of both shards. A is the primary of shard 0, and B of shard 1."""
 
     def __init__(self, since: Any = None) -> None:
-        self.harness = formed_cluster()
+        self.harness = ClientHarness()
         self.front_end = FakeFrontEnd(self.harness)
         self.watch = WatchOperations(self.front_end, "k", since)
+        self.is_in_backoff = True
+        """Whether each shard is put into backoff before it is polled, as after shared waits that ended in doubt."""
 
-    def begin(self) -> None:
-        self.front_end.run(self.watch._begin_steps(), lambda: self.reply({A: [(100, None)], B: [(100, None)]}))
+    def begin(self, token: int = 100) -> list[SentRequest]:
+        """Start the watch, and return the requests for its tokens."""
+        asked: list[SentRequest] = []
+
+        def send_tokens() -> None:
+            asked.extend(self.harness.requests())
+            primaries = [shard.primary for shard in self.harness.core.map.shards]
+            for request in asked:
+                self.harness.reply(request, [token], None, [wire.pack_u64([token] * primaries.count(request.to))])
+
+        self.front_end.run(self.watch._begin_steps(), send_tokens)
+        return asked
 
     def sent(self) -> dict[int, SentRequest]:
         """Return the requests sent since the last call, by node."""
@@ -150,6 +151,8 @@ class WatchHarness:
             self.harness.reply(sent[boot], versions, (statuses or {}).get(boot), values)
 
     def next(self, *responders: Any, until_s: float = 0.0) -> Event | None:
+        if self.is_in_backoff:
+            self.watch._backoff = dict.fromkeys(self.watch._unpolled(), polls.POLL_AT_ONCE) | self.watch._backoff
         found = self.front_end.run(self.watch._next_steps(until_s), *responders)
         assert found is None or isinstance(found, Event)
         return found
@@ -177,15 +180,7 @@ def test_watch_starts_from_current_tokens() -> None:
     watched = WatchHarness()
     with pytest.raises(UsageError, match="async with"):
         watched.watch.position  # noqa: B018
-    looked = []
-
-    def look() -> None:
-        looked.append(watched.harness.requests())
-        for request in looked[0]:
-            watched.harness.reply(request, [7], None, [None])
-
-    watched.front_end.run(watched.watch._begin_steps(), look)
-    assert [request.operands for request in looked[0]] == [[wire.NOW], [wire.NOW]]
+    assert [request.operands for request in watched.begin(7)] == [[wire.NOW], [wire.NOW]]
     assert watched.watch.position == {"cluster": f"{CLUSTER:016x}", "versions": [7, 7]}
 
 
@@ -233,16 +228,14 @@ def test_watch_lost_is_raised_after_fetched_events(watched: WatchHarness) -> Non
         assert raised.value.shard == 1
 
 
-def test_moved_shard_joins_next_poll_of_new_primary(watched: WatchHarness) -> None:
+def test_moved_shard_joins_the_poll_of_its_new_primary(watched: WatchHarness) -> None:
     watched.next()
     sent = watched.sent()
     watched.harness.reply(sent[A], [100], None, [None])
     watched.harness.send_map(map_of((B, A), (B, C), version=2))
     assert watched.next() is None
-    assert watched.sent() == {}  # B already has a poll in flight
-    watched.harness.reply(sent[B], [100], None, [None])
     assert watched.next() is None
-    assert watched.next() is None
+    assert [list(pending.call.shards) for pending in watched.front_end.cancelled] == [[1]]
     request = watched.sent()[B]
     assert (request.shards, request.operands) == ([0, 1], [100, 100])
 
@@ -250,7 +243,7 @@ def test_moved_shard_joins_next_poll_of_new_primary(watched: WatchHarness) -> No
 def test_unavailable_shard_is_polled_separately() -> None:
     watched = WatchHarness()
     watched.harness.send_map(map_of((A, B), (A, C), version=2))
-    watched.front_end.run(watched.watch._begin_steps(), lambda: watched.reply({A: [(100, None), (100, None)]}))
+    watched.begin()
     assert watched.next() is None
     request = watched.sent()[A]
     assert request.shards == [0, 1]
@@ -258,8 +251,12 @@ def test_unavailable_shard_is_polled_separately() -> None:
     watched.harness.reply(request, [101, 100], [wire.OK, wire.NOT_READY], [value, None])
     assert watched.next() == Event("put", S, 1, 101)  # delivered at once, without waiting for shard 1
     assert len(watched.front_end.cancelled) == 1
+    watched.is_in_backoff = False
     assert watched.next() is None
-    assert [list(poll.shards) for poll in watched.watch._polls.values()] == [[0], [1]]
+    assert [(list(poll.shards), poll.is_shared) for poll in watched.watch._polls.values()] == [
+        ([0], True),
+        ([1], False),
+    ]
 
 
 def test_early_empty_reply_causes_backoff(watched: WatchHarness, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -291,14 +288,14 @@ def test_timeout_of_polls_doubles_while_they_fail(watched: WatchHarness) -> None
 
 
 def test_watches_that_start_at_once_stay_within_the_window() -> None:
-    harness = formed_cluster()
+    harness = ClientHarness()
     for _ in range(100):
         FakeFrontEnd(harness).begin(tokens_plan("", ["k"], [0]))
     assert len(harness.requests()) == WINDOW
 
 
 def test_polls_that_expire_unsent_do_not_delay_later_ones() -> None:
-    harness = formed_cluster()
+    harness = ClientHarness()
     harness.silent.add(A)
     for timeout_ms in [50.0] * 2 * STEP_OPS + [2000.0]:
         harness.core.submit(call_of(watch_plan(["k"], [100], [0], None, None), harness.now_ms, timeout_ms))
@@ -318,8 +315,7 @@ def test_shared_wait_in_doubt_is_repeated_before_an_ordinary_poll_and_again_unde
         watched.next(), watched.next()
         return all(poll.is_shared for poll in watched.watch._polls.values())
 
-    watched.harness.core.state.gate.learn(frozenset({features.SHARED_WAITS}), 0.0)
-    watched.front_end._shares_waits = lambda: True
+    watched.is_in_backoff = False
     watched.next()
     assert [is_shared_after_doubt() for _ in range(2)] == [True, True]
     watched.harness.send_map(map_of((A, C), (B, C), version=2))
@@ -330,7 +326,7 @@ def test_watch_resumes_from_position_of_same_cluster_only() -> None:
     position = {"cluster": f"{CLUSTER:016x}", "versions": [55, 77]}
     watched = WatchHarness(position)
     assert watched.watch.position == position
-    watched.front_end.run(watched.watch._begin_steps())
+    watched.front_end.run(watched.watch._begin_steps(), lambda: watched.reply({A: [(55, None)], B: [(77, None)]}))
     assert watched.next() is None
     assert {boot: request.operands for boot, request in watched.sent().items()} == {A: [55], B: [77]}
     for wrong in ({**position, "versions": [1]}, {**position, "cluster": "0"}):
@@ -383,12 +379,23 @@ class Waiter(WaitOperations):
     namespace = None
     timeout_s = 5.0
 
-    def _shares_waits(self) -> bool:
-        return False
+
+@pytest.fixture
+def in_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Put the shards of a wait into backoff before each poll."""
+    changes_steps = KeyWatch.changes_steps
+
+    def steps(self: KeyWatch, wait_s: float, others: Any = ()) -> Any:
+        for watch in (self, *others):
+            watch._backoff = dict.fromkeys(watch._watched, polls.POLL_AT_ONCE)
+        return changes_steps(self, wait_s, others)
+
+    monkeypatch.setattr(KeyWatch, "changes_steps", steps)
 
 
+@pytest.mark.usefixtures("in_backoff")
 def test_wait_watches_only_missing_keys() -> None:
-    harness = formed_cluster()
+    harness = ClientHarness()
     front_end = FakeFrontEnd(harness)
     sent: list[SentRequest] = []
 
@@ -431,8 +438,9 @@ def test_wait_watches_only_missing_keys() -> None:
     ]
 
 
+@pytest.mark.usefixtures("in_backoff")
 def test_wait_polls_each_prefix_of_a_shard_once() -> None:
-    harness = formed_cluster()
+    harness = ClientHarness()
     front_end = FakeFrontEnd(harness)
     sent: list[tuple[Any, Any]] = []
 
@@ -460,7 +468,7 @@ def test_wait_polls_each_prefix_of_a_shard_once() -> None:
 
 
 def test_wait_with_zero_timeout_checks_its_keys_once() -> None:
-    harness = formed_cluster()
+    harness = ClientHarness()
     run = FakeFrontEnd(harness).run
     run(Waiter()._wait_steps([S], 0.0), lambda: harness.reply(harness.request(), [100], None, [True]))
     with pytest.raises(TimedOut, match=rf"^1 .* 0 s: '{S}'$"):
@@ -468,6 +476,6 @@ def test_wait_with_zero_timeout_checks_its_keys_once() -> None:
 
 
 def test_wait_does_not_report_keys_as_missing_if_their_node_is_silent() -> None:
-    harness = formed_cluster()
+    harness = ClientHarness()
     with pytest.raises(TimedOut, match=r"^no reply|not responding"):
         FakeFrontEnd(harness).run(Waiter()._wait_steps([S], 0.0), lambda: harness.wait(2000.0))

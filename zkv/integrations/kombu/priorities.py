@@ -22,8 +22,7 @@ class Priorities:
         """`options` are the transport options. Raises UsageError."""
         self._highest = options.get("highest_priority")
         if self._highest is None:
-            # The option must not choose the order, because released programs that set it get 9 first.
-            if "priority_steps" in options:
+            if "priority_steps" in options:  # as documented, this option does not choose the order
                 warn_once(logger, f"zkv ignores Redis's transport option priority_steps, and {_ADVICE}")
         elif type(self._highest) is not int or self._highest not in (0, 9):
             raise UsageError(f"the transport option highest_priority must be 0 or 9, not {self._highest!r}")

@@ -10,7 +10,6 @@ from itertools import count
 
 import pytest
 
-from tests.compat import releases
 from tests.process.support import STEADY, WAIT_S, environment, eventually
 from tests.support.gateway import OK, RawClient, Typed, gateway_in_thread
 from zkv import AsyncClient, Client, LocalCluster, TimedOut, WatchLost
@@ -128,10 +127,10 @@ def test_program_keeps_what_it_holds_and_follows(site):
     eventually(lambda: list(mirror.values()) == [2] * len(FEW), "the mirror follows")
 
 
-@pytest.mark.skipif(not releases.is_available("67b0c9e3"), reason="needs git history and click 8.4")
-def test_busy_programs_of_both_releases_apply_no_write_twice(site):
+def test_busy_programs_apply_no_write_twice(site):
     kv, writers = site.client(), []
-    for env in (environment(), environment(PYTHONPATH=str(releases.source_of("67b0c9e3")))):
+    env = environment()
+    for _ in range(2):
         kv.queue("q").put(1)
         words = sys.executable, "-P", "-c", WRITER.replace("held", f"held{len(writers)}"), site.manager
         writers.append(site.enter(subprocess.Popen(words, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE)))

@@ -35,7 +35,7 @@ def small_cluster(port: int, nodes: int = 1, **options: Any) -> LocalCluster:
 
 
 def test_user_of_a_replaced_cluster_is_told_that_its_secret_is_rejected(port: int, tmp_path: Path) -> None:
-    """A manager that is starting sends its map to the old user, and rejects that user before it lists the features."""
+    """A manager that is starting sends its map to the old user, and only then rejects that user."""
     cluster_secret, user_secret = str(tmp_path / "cluster.secret"), str(tmp_path / "user.secret")
     stop = threading.Event()
     outcomes: list[ZkvError | None] = []

@@ -28,9 +28,7 @@ def fresh_key(shard=None):
 
 
 def new_queue(kv, name):
-    jobs = kv.queue(name, hide_s=LONG_S)
-    jobs._assume_new()  # saves a scan for jobs of zkv 0.1
-    return jobs
+    return kv.queue(name, hide_s=LONG_S)
 
 
 def eventually(condition):
@@ -390,9 +388,7 @@ class _Working(Procedure):
     def queue_of(self, kv):
         must_time_out = self.is_blocking or not self.is_released_on_cancellation
         with self.points.skipped():
-            jobs = kv.queue(self.key, hide_s=SHORT_S if must_time_out else LONG_S)
-        jobs._legacy.migration = self.jobs._legacy.migration  # which knows that the queue is new
-        return jobs
+            return kv.queue(self.key, hide_s=SHORT_S if must_time_out else LONG_S)
 
     def check(self):
         assert eventually(lambda: not self.jobs.counts()["taken"])
