@@ -6,7 +6,6 @@ summaries      a one-line summary of the cluster's state, and a timeline of its 
 transactions   the totals of transactions, and the largest partitions
 denials        the requests that were refused for the lack of a right, by user
 top            the hottest and largest keys, and the share of each namespace and user
-slow_requests  the keys in the slow requests of earlier releases
 problems       the conditions that need an operator, and that the health does not show
 standbys       polls the standby managers
 queues         polls the work queues

@@ -180,7 +180,7 @@ class Summarizer:
         if health == "healthy":
             count = _REPLICA_COUNTS[replicas] if replicas < len(_REPLICA_COUNTS) else f"{replicas} replicas"
             parts = [f"healthy: {count} of every key"]
-            parts += map(_describe_absent, status.get("missing_nodes", ())[:3])
+            parts += map(_describe_absent, status["missing_nodes"][:3])
             parts += [f"{name} is being drained" for name in status["draining"][:3]]
             full = [
                 node["name"]
@@ -195,7 +195,7 @@ class Summarizer:
             if status["moving"]["shards"] and len(parts) == 1:
                 parts.append("rebalancing")
             return "; ".join(parts)
-        refusing = [node["name"] for node in status["memory"].get("refusing", ())]
+        refusing = [node["name"] for node in status["memory"]["refusing"]]
         refusals = [f"out of memory, writes are refused: {', '.join(refusing[:3])}"] if refusing else []
         if health_apart_from_memory(status) == "healthy":
             activities = ["rebalancing"] if status["moving"]["shards"] else []
@@ -207,7 +207,7 @@ class Summarizer:
         ]
         if len(failed) > 2:
             parts.append(f"{len(failed) - 2} more failed earlier")
-        parts += [_describe_absent(node) for node in status.get("missing_nodes", ()) if "absence" in node][:2]
+        parts += [_describe_absent(node) for node in status["missing_nodes"] if "absence" in node][:2]
         stalled = [stall["text"] for stall in stalls_in(status)[:2]]
         unserved = lost + starting_shards(status) + status["withheld_shards"]
         if unserved:
@@ -222,9 +222,8 @@ class Summarizer:
             parts.append(
                 "failover in progress" if self._unserved and status["inactive_shards"] else f"{whose} keys are served"
             )
-        parts += [describe(node["name"], node["disk_trouble"]) for node in status["nodes"] if node.get("disk_trouble")][
-            :2
-        ]
+        troubled = [node for node in status["nodes"] if node["disk_trouble"]]
+        parts += [describe(node["name"], node["disk_trouble"]) for node in troubled[:2]]
         parts += stalled + refusals
         if health == "degraded" and status["short_shards"]:
             parts.append(f"{counted(status['short_shards'], 'shard')} under-replicated until a node is added")

@@ -41,7 +41,7 @@ def _missing_node_steps(status: Mapping[str, Any]) -> Iterator[str]:
     """Yield what to do about missing nodes whose replicas the other nodes have taken over."""
     from zkv.core.manager.event_log import join_names
 
-    names = sorted({node["name"] for node in status.get("missing_nodes", ())} - _returning(status))
+    names = sorted({node["name"] for node in status["missing_nodes"]} - _returning(status))
     if names:
         yield (
             f"bring back {join_names(names)}{_restart_hint(status, _argument(names))}, {_add_node(status)}, "
@@ -73,7 +73,7 @@ def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
 
 def _repair_steps(status: Mapping[str, Any]) -> Iterator[str]:
     health = status["health"]
-    explained = {*status["reading"], *status.get("starting_nodes", ()), *(stall["node"] for stall in stalls_in(status))}
+    explained = {*status["reading"], *status["starting_nodes"], *(stall["node"] for stall in stalls_in(status))}
     explained.update(status.get("diverged", ()))
     awaited = sorted({node["name"] for node in status.get("stopped_nodes", ())} - explained)
     explained.update(awaited)
@@ -218,7 +218,7 @@ def _memory_steps(status: Mapping[str, Any]) -> Iterator[str]:
     from zkv.core.manager.admin.full_nodes import RAISE_LIMIT, describe_remedy
     from zkv.core.manager.event_log import join_names
 
-    refusing = status["memory"].get("refusing", ())
+    refusing = status["memory"]["refusing"]
     remedies = dict.fromkeys(describe_remedy(full) for full in refusing if full["cause"] != "data")
     yield from list(remedies)[:_REMEDIES_SHOWN]
     names = [full["name"] for full in refusing if full["cause"] == "data"]
@@ -235,6 +235,6 @@ def _disk_steps(status: Mapping[str, Any]) -> Iterator[str]:
     from zkv.core.manager.event_log import join_names
 
     for trouble, step in _DISK_STEPS.items():
-        names = [node["name"] for node in status["nodes"] if node.get("disk_trouble") == trouble]
+        names = [node["name"] for node in status["nodes"] if node["disk_trouble"] == trouble]
         if names:
             yield step.format(names=join_names(names), free_mib=LEAVE_FREE.writes_bytes // MIB)

@@ -43,4 +43,4 @@ def stale_copy_lines(copies: Sequence[Mapping[str, Any]]) -> list[str]:
 def absent_disks(status: Mapping[str, Any]) -> list[str]:
     """Return the names of the nodes in a status that have a disk and are not up."""
     up = {node["name"] for node in status["nodes"] if node["state"] == "up"}
-    return sorted({node["name"] for node in (*status["nodes"], *status.get("missing_nodes", ())) if node["disk"]} - up)
+    return sorted({node["name"] for node in (*status["nodes"], *status["missing_nodes"]) if node["disk"]} - up)

@@ -21,7 +21,7 @@ _METRICS: Final = (
 
 def backup_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
     """Yield the metrics, with one sample for each schedule."""
-    schedules = [schedule | {"failed": bool(schedule["error"])} for schedule in status.get("backups", ())]
+    schedules = [schedule | {"failed": bool(schedule["error"])} for schedule in status["backups"]]
     for name, field, text in _METRICS:
         family = GaugeMetricFamily(f"zkv_backup_{name}", text, labels=["schedule"])
         for schedule in schedules:

@@ -136,7 +136,7 @@ class Metrics(Collector):
             )
 
         def each(field: str) -> list[tuple[str, str, Any]]:
-            return [(node, *item) for node, report in reports.items() for item in report.get(field, {}).items()]
+            return [(node, *item) for node, report in reports.items() for item in report[field].items()]
 
         yield _family(
             "operations_total", "Operations that the node has replied to.", ["node", "op"], each("operations")
@@ -180,7 +180,7 @@ class Metrics(Collector):
         yield _family(
             "problem", "1 while the cluster has this problem, whatever its health.", ["kind"], [*found.items()]
         )
-        offset_s = status.get("time_offset_s")
+        offset_s = status["time_offset_s"]
         if offset_s is not None:
             text = "How far cluster time is ahead of the date on the manager's machine; negative if it is behind."
             yield _family("time_offset_seconds", text, [], [[offset_s]])

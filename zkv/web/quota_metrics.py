@@ -19,7 +19,7 @@ _METRICS: Final = (
 
 def quota_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
     """Yield the metrics, with one sample for each namespace that has a quota."""
-    limited = [row for row in status.get("namespaces", ()) if row["quota_bytes"] is not None]
+    limited = [row for row in status["namespaces"] if row["quota_bytes"] is not None]
     rows = [row | {"full": _is_full(row, status["eviction"])} for row in limited]
     for name, field, text in _METRICS:
         family = GaugeMetricFamily(f"zkv_namespace_{name}", text, labels=["namespace"])

@@ -13,6 +13,7 @@ from tests.support.wording import check_wording, raises
 from tests.unit.text.golden_files import check_golden
 from zkv.cli.common.live import dashboard
 from zkv.cli.common.progress_bars import Bar, ProgressTracker
+from zkv.core.cluster_version import of_release
 from zkv.core.shardmap import DEAD, DOWN, UP, Member, Shard, ShardMap
 from zkv.errors import UsageError
 from zkv.text.cluster import (
@@ -65,6 +66,8 @@ def node(name: str, primaries: int, backups: int, **other: Any) -> dict[str, Any
         "disk": False,
         "log_bytes": 0,
         "away_bytes": 0,
+        "disk_trouble": "",
+        "version": "",
     }
     return {"placed_weight": (defaults | other)["weight"], **defaults, **other}
 
@@ -82,6 +85,17 @@ def status(*nodes: dict[str, Any], **other: Any) -> dict[str, Any]:
         "short_shards": 0,
         "draining": [],
         "resets": 0,
+        "missing_nodes": [],
+        "starting_nodes": [],
+        "starting_shards": 0,
+        "stalls": [],
+        "gateways": [],
+        "backups": [],
+        "namespaces": [],
+        "time_offset_s": None,
+        "version": "0.8.0",
+        "cluster_version": of_release("0.8.0"),
+        "held_back_by": [],
         "layout": None,
         "awaited": [],
         "unreachable": [],
@@ -93,7 +107,14 @@ def status(*nodes: dict[str, Any], **other: Any) -> dict[str, Any]:
         "moving": {"shards": 0, "left_keys": 0, "fill_keys": 0, "fill_bytes": 0},
         "nodes": list(nodes),
         "stakes": {"hosts": [], "zones": []},
-        "memory": {"bytes": 4096, "limit_bytes": 0, "over": [], "largest": "server1", "fits_after_loss": None},
+        "memory": {
+            "bytes": 4096,
+            "limit_bytes": 0,
+            "over": [],
+            "refusing": [],
+            "largest": "server1",
+            "fits_after_loss": None,
+        },
     }
     return defaults | other
 
@@ -112,7 +133,7 @@ def test_healthy_status_has_only_headline_and_table() -> None:
 
 
 LOST = {"lost_shards": 2, "inactive_shards": 2, "short_shards": 2}
-MEMORY = {"bytes": 3072, "limit_bytes": 8192, "over": [], "largest": "server2", "fits_after_loss": True}
+MEMORY = {"bytes": 3072, "limit_bytes": 8192, "over": [], "refusing": [], "largest": "server2", "fits_after_loss": True}
 CONDITIONS = {
     "forming": {"health": "forming", "expected_nodes": 3},
     "lost, replicas dead": LOST | {"health": "unavailable", "inactive_shards": 3},
@@ -350,5 +371,5 @@ def test_long_map_version_is_abbreviated_except_in_json() -> None:
     shard_map = ShardMap(1, 260542222012906, {}, ())
     assert map_text(shard_map) == "map version …012906, 0 shards"
     assert map_json(shard_map)["map_version"] == 260542222012906
-    assert headline(status(map_version=260542222012907)).endswith("map version …012907")
-    assert headline(status(map_version=999_999)).endswith("map version 999999")
+    assert headline(status(map_version=260542222012907)).endswith("map version …012907, zkv 0.8.0")
+    assert headline(status(map_version=999_999)).endswith("map version 999999, zkv 0.8.0")

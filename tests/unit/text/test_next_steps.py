@@ -70,7 +70,7 @@ def test_status_gives_advice_that_names_existing_commands(name):
     assert steps
     for step in steps:
         assert step in status_text(found)
-        for program, subcommand in re.findall(r"zkv-(admin|launch) ([a-z-]+)", step):
+        for program, subcommand in re.findall(r"zkv[- ](admin|launch) ([a-z-]+)", step):
             assert find_command(program, subcommand)
 
 
@@ -81,7 +81,10 @@ def test_advice_matches_golden_file():
 
 def test_node_that_has_died_several_times_has_one_row():
     nodes = [*TWO, *(node("server3", 0, 0, state="dead", endpoint=f"tcp://127.0.0.1:{port}") for port in (1, 2))]
-    assert [row[2] for row in node_table(status(*nodes))[1] if row[0] == "server3"] == ["tcp://127.0.0.1:2"]
+    missing = [nodes[-1] | {"since_ms": 0}]
+    assert [row[2] for row in node_table(status(*nodes, missing_nodes=missing))[1] if row[0] == "server3"] == [
+        "tcp://127.0.0.1:2"
+    ]
 
 
 @pytest.mark.parametrize("name", STATES)
