@@ -44,7 +44,7 @@ class Limited(DiskCluster, ManagedCluster):
         manager = self.manager.core
         sync = manager.state.policies
         is_spreading = sync.is_spreading(manager.roster.members)
-        return manager.map.version and sync.is_decided and sync.is_enabled and not is_spreading
+        return manager.map.version and sync.is_decided and not is_spreading
 
     def change(self, name, **policy):
         assert self.until(self.is_confirmed)

@@ -36,7 +36,7 @@ class Secured(UserCluster, ManagedCluster):
     def is_confirmed(self):
         manager = self.manager.core
         is_spreading = manager.users.is_spreading(manager.roster.members)
-        return manager.map.version and manager.users.is_decided and manager.users.is_enabled and not is_spreading
+        return manager.map.version and manager.users.is_decided and not is_spreading
 
     def change(self, verb, **arguments):
         """Run a command, and return once the manager reports that all nodes that are up have confirmed it."""

@@ -31,7 +31,7 @@ def unseen_calls_drop_the_ttl(patch: Patch) -> None:
 def unseen_transactional_incr_drops_the_ttl(patch: Patch) -> None:
     """An increment in a transaction makes its key permanent."""
     evaluations = operations.EVALUATIONS
-    patch.set_item(evaluations, operations.PUT_KEEPING_TTL, evaluations[operations.PUT_IF_VERSION])
+    patch.set_item(evaluations, operations.PUT_VALUE, evaluations[operations.PUT])
 
 
 @transaction_mutation
