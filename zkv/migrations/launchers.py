@@ -11,7 +11,9 @@ from typing import Final, TypeVar
 T = TypeVar("T")
 
 FORMER_AGENT: Final = "zkv.remote.keeper"
-"""The module in the command line of an agent of zkv 0.7, which may outlive its launcher."""
+"""The module by which a launcher of zkv 0.7 starts an agent. It does so for each node that an upgrade restarts."""
+FORMER_AGENT_VERSION: Final = "0.7.0 (protocol 9)"
+"""What that agent announces, because the launcher refuses any other version. Their messages have not changed."""
 _REMOVED_SETTING: Final = "oldest_client"
 _REMOVED_FLAG: Final = "--oldest-client"
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import signal
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -13,11 +15,13 @@ from typing import Any
 
 import pytest
 
+from tests.compat import releases
 from tests.docs.pages import ROOT, Comparison, blocks_of
 from tests.process.support import gone
 from tests.support.machine_trial import HOSTS, Trial, inject_slurm_faults, inject_ssh_faults
 from tests.support.services import Site, missing, until
 from tests.support.wording import check_wording
+from zkv import __version__
 from zkv.launcher.remote.slurm import job_state
 from zkv.runtime.client.admin_link import AdminLink
 
@@ -319,3 +323,35 @@ def test_node_on_a_silent_slurm_machine_is_replaced_once_no_shard_needs_it(site:
     trial.strike("silent", "server3", lambda node: site.network.cut(node["host"]), 3)
     assert site.run("zkv-client get key --raw") == "value"
     site.run("zkv-launch stop")
+
+
+@on_ssh
+@pytest.mark.slow
+@pytest.mark.parametrize("hosts", [HOSTS[:3]], ids=["three hosts"])
+@pytest.mark.parametrize("launcher", ["of the last release", "of this release"])
+def test_upgrade_over_ssh_starts_agents_of_the_installed_release(site: Site, launcher: str) -> None:
+    package = site.home / "site/zkv"
+    if launcher == "of this release":
+        shutil.copytree(ROOT / "zkv", package)
+        marker = package / "__init__.py"
+        marker.write_text(marker.read_text().replace(__version__, f"{__version__}rc1"))
+    elif releases.is_available(releases.LAST):
+        package.parent.mkdir()
+        releases.extract(releases.LAST, package.parent)
+    else:
+        pytest.skip("the release is not in this clone")
+    (site.home / "hosts").write_text("\n".join(site.hosts))
+    python = site.home / "site/python"
+    python.write_text(f'#!/bin/sh\nPYTHONPATH={package.parent} exec {sys.executable} "$@"\n')
+    python.chmod(0o755)
+    site.run(f"{python} -m zkv start --on ssh:hosts --detach --python {python} --suspect-ms 3000 --dead-ms 6000")
+    site.run("zkv put key value --timeout 30")
+
+    shutil.rmtree(package)
+    shutil.copytree(ROOT / "zkv", package)
+    site.run("zkv launch upgrade")
+
+    nodes = Trial(site).health()["nodes"]
+    assert [node["version"] for node in nodes if node["state"] == "up"] == [__version__] * 3
+    assert site.run("zkv get key --raw") == "value"
+    site.run("zkv stop")

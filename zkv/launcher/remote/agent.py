@@ -44,7 +44,9 @@ from zkv.runtime.system import all_pids, is_listened_on, signal_process, start_t
 from zkv.runtime.transport.addresses import route_to, stack_id
 from zkv.runtime.wal.node_directory import adopt_copy, is_copy
 
-VERSION: Final = f"{__version__} (protocol {PROTOCOL})"
+PROTOCOL_SUFFIX: Final = f" (protocol {PROTOCOL})"
+VERSION: Final = f"{__version__}{PROTOCOL_SUFFIX}"
+"""During an upgrade, a launcher works with agents of the next release, so their messages must stay compatible."""
 SECRET: Final = "secret"
 STORE_SOCKET: Final = "register.sock"
 """Files in the agent's directory, which is the working directory of its processes."""
@@ -123,9 +125,9 @@ class Agent:
         self._store_request_id = 0
         """The number of that manager's request."""
 
-    def run(self) -> None:
+    def run(self, version: str) -> None:
         self._loop.on_signals((signal.SIGTERM, signal.SIGINT, signal.SIGHUP), self._on_signal)
-        self._pipes.send("hello", version=VERSION)
+        self._pipes.send("hello", version=version)
         self._poll()
         try:
             while self._pipes.is_open and (self._processes or not self._is_stopping):
@@ -342,11 +344,11 @@ def _slurm_address(node: str) -> str:
     return found[1] if found else node
 
 
-def main() -> None:
-    """Run the agent until its launcher disconnects."""
+def main(version: str = VERSION) -> None:
+    """Run the agent until its launcher disconnects. It announces `version`."""
     import_now(FOR_AGENTS)
     try:
-        Agent().run()
+        Agent().run(version)
     except OSError as error:
         sys.exit(f"{error.filename or socket.gethostname()}: {error.strerror}")
     except ZkvError as error:

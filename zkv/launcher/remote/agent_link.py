@@ -17,11 +17,12 @@ from zkv.launcher.files.logfile import last_line, logger
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
 from zkv.launcher.processes import Process
-from zkv.launcher.remote.agent import EXIT_TIMEOUT_S, VERSION
+from zkv.launcher.remote.agent import EXIT_TIMEOUT_S, PROTOCOL_SUFFIX, VERSION
 from zkv.launcher.remote.backends import spawn, stop_command
 from zkv.launcher.remote.hostfile import Host
 from zkv.launcher.remote.pipes import Pipes
 from zkv.launcher.spec import ClusterSpec
+from zkv.launcher.supervisor import Phase
 from zkv.runtime.logs.lines import json_line
 
 
@@ -30,6 +31,7 @@ class LinkOwner(Protocol):
 
     run_dir: RunDir
     spec: ClusterSpec
+    phase: Phase
 
     @property
     def phase(self) -> str: ...
@@ -127,7 +129,8 @@ class AgentLink:
 
     def on_hello(self, version: str) -> None:
         self._earlier_output_bytes = self._output_bytes()  # a login banner explains no later failure
-        if version == VERSION:
+        may_be_upgraded = self._launcher.phase == "running" and version.endswith(PROTOCOL_SUFFIX)
+        if version == VERSION or may_be_upgraded:
             self._launcher.on_agent_started(self)
         else:
             self._log_error(f"that machine has zkv {version}, this one {VERSION}: install the same version")
