@@ -88,10 +88,10 @@ def test_list_of_a_large_cluster_scans_no_keys_and_has_all_pages(queue, kv, monk
     names = [f"q{number:03}" for number in range(300)]
     for name in names:
         kv.queue(name).put(1)
-    monkeypatch.setattr(listing, "SMALL_CLUSTER_ENTRIES", 100)
     monkeypatch.setattr(listing, "SHARDS_AT_ONCE", 12)
-    monkeypatch.delattr(listing, "Scan")
+    monkeypatch.delattr("zkv.client.scan.Scan.steps")
     assert [row["queue"] for row in queue.json()] == names
+    monkeypatch.undo()  # the cleanup scans
 
 
 def test_jobs_are_shown_with_their_states_and_left_as_they_are(queue, kv):
