@@ -174,9 +174,10 @@ def test_data_directory_that_the_last_release_has_recorded_is_resumed_and_stays_
     with started(run_dir, "--data-dir=disk", "--secure", secret=secret, cwd=tmp_path, PYTHONPATH=old) as kv:
         kv.put("color", "green")
     with started(run_dir, secret=secret) as kv:
+        assert kv.get("color") == "green"
         kv.put("size", 7)
-    with started(run_dir, secret=secret, PYTHONPATH=old) as kv:
-        assert kv.mget(["color", "size"]) == ["green", 7]
+    found = json.loads(succeed("admin", "verify", str(tmp_path / "disk"), "--json", PYTHONPATH=old))
+    assert (found["complete"], found["keys"]) == (True, 2)
 
 
 def test_data_directory_in_a_record_without_further_fields_is_resumed(run_dir, tmp_path):
