@@ -61,6 +61,8 @@ class StartWatch:
         """Whether the manager's last status had no active shard."""
         self.lacks_data = False
         """Whether the start does not wait for some shards, because no node has their current data."""
+        self._is_converting = False
+        """Whether the start waits only for the manager to convert old data, which can take any time."""
         self._exited: set[str] = set()
         """The processes that have exited during the start, or whose machines could not be reached."""
 
@@ -90,8 +92,11 @@ class StartWatch:
         self.serves_nothing = _serves_nothing(status)
         self.lacks_data = _awaits_operator(status, boots)
         is_formed = self.lacks_data or _serves_every_shard(status, boots)
+        # After a failed attempt, the conversion may need the application, for example to free memory.
+        is_conversion_running = "converting" in status and "conversion_error" not in status
+        self._is_converting = is_formed and is_conversion_running and not self.lacks_data
         # The manager may know a node whose endpoint has not been read from its pipe yet.
-        if is_formed and not self._loading() and not self._is_replaying():
+        if is_formed and not self._is_converting and not self._loading() and not self._is_replaying():
             self._on_served(status)
             return
         self.progress.update(status, time.monotonic())
@@ -105,7 +110,8 @@ class StartWatch:
         self.read_logs()
         now_s = time.monotonic()
         loading = self._loading()
-        if self._is_replaying() or not self._cluster.children():  # without children, the job is in Slurm's queue
+        is_queued = not self._cluster.children()  # the job waits in Slurm's queue
+        if self._is_replaying() or self._is_converting or is_queued:
             self._cluster.call_later(_POLL_MAX_S, self.check_time)
             return
         left_s = self.wait.left_s(now_s, is_loading=bool(loading))

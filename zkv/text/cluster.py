@@ -115,7 +115,8 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
         lines += _failure_impact("host", status["stakes"]["hosts"]) + _failure_impact("zone", status["stakes"]["zones"])
         lines += _only_manager(status)
     lines += _transactions(status) + _memory(status) + _quotas(status) + _disk(status) + _access(status)
-    lines += _time_offset(status) + _versions(status) + backup_lines(status) + _gateways(status)
+    lines += _time_offset(status) + _versions(status) + _conversion(status)
+    lines += backup_lines(status) + _gateways(status)
     if status["layout"]:
         lines += _placement_file(status["layout"])
     return lines
@@ -149,6 +150,13 @@ def _time_offset(status: Mapping[str, Any]) -> list[str]:
         return []
     offset = describe_offset(status["time_offset_s"], "the date on the manager's machine")
     return [f"{offset}: check that date, and {SEE_TROUBLESHOOTING}"]
+
+
+def _conversion(status: Mapping[str, Any]) -> list[str]:
+    """Return a line if the manager has failed to convert old data."""
+    if "conversion_error" not in status:
+        return []
+    return [f"the conversion of old data has failed, and will be repeated: {as_text(status['conversion_error'])}"]
 
 
 def _gateways(status: Mapping[str, Any]) -> list[str]:

@@ -76,6 +76,8 @@ class ClusterState:
         self.recovery = MapRecovery(self.map, adopted=adopted)
         self.is_relearning = adopted
         """Whether users, policies or the time that the stored state lacked are still to come from nodes."""
+        self.is_converted = self._is_conversion_stored = stored.is_converted
+        """As in `StoredState`. An adopted map may bring other data, so the conversion is then repeated."""
         self.diverged = DivergedNodes(log)
         self.idle_mode = IdleMode(settings, now_ms)
         self.reports = PrimaryReports(self.map, stored.backfilled, adopted=adopted)
@@ -126,6 +128,17 @@ class ClusterState:
         self.stops.record(member, self.map)
         self.monitor.invalidate()
         return self.stops.may_exit(boot, self.map, self.reports.active)
+
+    def record_conversion(self) -> None:
+        """Record that the cluster holds no data that has yet to be converted."""
+        self.is_converted = True
+
+    def take_conversion(self) -> bool | None:
+        """Return True if the conversion was recorded since the last call, or else None. The caller must store it."""
+        if self.is_converted == self._is_conversion_stored:
+            return None
+        self._is_conversion_stored = True
+        return True
 
     def resolve_time(self, wall_ms: int) -> None:
         """Determine cluster time if it is not known yet."""

@@ -86,6 +86,8 @@ class StoredState:
     """For each node name, the factor by which `shards.memory_pressure` multiplies the weight of that node."""
     cluster_version: int = UNKNOWN
     """See `zkv.core.cluster_version`."""
+    is_converted: bool = field(default=False, kw_only=True)
+    """Whether the cluster is known to hold no data that `zkv.migrations` has yet to convert."""
     anchor: Anchor | None = None
     """Relates cluster time to the manager's clocks. None means that cluster time equals the wall clock."""
     users: UserTable = field(default_factory=UserTable)
@@ -132,6 +134,7 @@ class Persist(NamedTuple):
     policies: PolicyTable | None = None
     departures: tuple[Departure, ...] | None = None
     stops: tuple[StoredStop, ...] | None = None
+    is_converted: bool | None = None
 
 
 def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
@@ -148,6 +151,8 @@ def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
         stored = replace(stored, factors=dict(persist.factors))
     if persist.cluster_version is not None:
         stored = replace(stored, cluster_version=persist.cluster_version)
+    if persist.is_converted is not None:
+        stored = replace(stored, is_converted=persist.is_converted)
     if persist.anchor is not None:
         stored = replace(stored, anchor=persist.anchor)
     if persist.settings is not None:

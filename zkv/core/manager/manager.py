@@ -12,7 +12,7 @@ No reply therefore shows a state that a crash could undo.
 Only what a restarted manager needs is durable (`StoredState`): the cluster's id and settings, the map with its members,
 the learners reported as backfilled (one may hold the last copy of a shard), the placement file, the weight factors, the
 cluster version, the users, the policies of namespaces, the anchor of cluster time, the reports of automatic backups,
-the planned stops, and the events.
+the planned stops, whether old data has been converted, and the events.
 
 The stored state may be stale, damaged or missing, so the manager changes nothing until it has heard from the members
 (`MapRecovery`). If one of them has a newer map, the manager adopts it (`MapAdoption`). A manager without a map may even
@@ -102,6 +102,8 @@ class Manager:
         """Whether no launcher has started this manager, so that `zkv launch` cannot help. The runtime sets this."""
         self.slow_disk_ms = 0
         """For how long the writes of the state have been slow. The runtime sets this."""
+        self.conversion_error = ""
+        """Why the last attempt to convert old data has failed, if it has. The runtime sets this."""
         self._endpoints = (heartbeat_endpoint, map_endpoint)
         self._layout_file = layout_file
         self._elected = elected
@@ -262,6 +264,9 @@ class Manager:
         knows_members = state.recovery.is_done and is_review_due
         if knows_members:
             self._releases.advance(state.roster.members)
+        is_forming = delta is not None and not delta.base
+        if is_forming and self._releases.version == cluster_version.CURRENT:
+            state.record_conversion()  # a new cluster has no old data
         if knows_members and state.map.version:
             delta = state.timers.extend(delta, state.map, state.roster.awake_ms)
         if state.map.version and state.recovery.is_done and not state.awaits_users():
@@ -283,6 +288,7 @@ class Manager:
             policies=state.policies.take_changed(),
             departures=state.departures.take_changed(),
             stops=state.stops.take_changed(),
+            is_converted=state.take_conversion(),
         )
 
     def _may_have_outdated_members(self) -> bool:
@@ -400,6 +406,8 @@ class Manager:
             LOCAL_NODES: self._has_local_nodes,
             "doubt": self._builder.stale_data_warning,
             "diverged": diverged,
+            "converting": state.map.version != 0 and not state.is_converted,
+            "conversion_error": "" if state.is_converted else self.conversion_error,
             "blocked_ports": self._frames.blocked_ports.status(members, self._endpoints, state.settings, state.now_ms),
             "stopped_nodes": state.stops.status(),
             "reset_waits_for": sorted({members[boot].name for boots in stopped.values() for boot in boots}),
@@ -440,6 +448,11 @@ class Manager:
     def health(self) -> HealthReport:
         """Return the health of the cluster."""
         return self.state.health()
+
+    @property
+    def serves_all_shards(self) -> bool:
+        """Whether the map is known to be the newest, and each of its shards has an active primary."""
+        return self.map.version != 0 and self.recovery.is_done and not self.health().inactive
 
     def check_invariants(self) -> None:
         """Raise AssertionError if the state is inconsistent, or the map changed illegally since the last call."""

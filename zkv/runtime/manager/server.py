@@ -28,6 +28,7 @@ from zkv.errors import SettingError
 from zkv.runtime.clock import now_ms
 from zkv.runtime.descriptors import occupy_standard_streams, raise_limit
 from zkv.runtime.logs.process import lifecycle
+from zkv.runtime.manager.conversion import Conversion
 from zkv.runtime.manager.disk_full_responder import refuse_requests
 from zkv.runtime.manager.event_levels import level_of
 from zkv.runtime.manager.placement_file import PlacementFile
@@ -97,6 +98,7 @@ class _ManagerServer:
         self._config = config
         self._ownership: SoleOwnership | ElectedOwnership | None = None
         self._placement_file: PlacementFile | None = None
+        self._conversion: Conversion | None = None
         self._probes = ProbeSockets()
         try:
             self._open(config)
@@ -118,6 +120,7 @@ class _ManagerServer:
             self._bind_side_port(self._maps, "--map-port", config.map_port, ownership.ports[1]),
         )
         ownership.begin(self._create_manager, [split_endpoint(bound)[1] for bound in self._pubsub_endpoints], now_ms())
+        self._conversion = Conversion(endpoint, config.secret)
         lifecycle.info("manager listening on %s", endpoint)
         if config.ready_fd is not None:
             with os.fdopen(config.ready_fd, "w") as ready:
@@ -172,6 +175,7 @@ class _ManagerServer:
         ownership = self._ownership
         listeners = self._listeners
         assert ownership is not None
+        assert self._conversion is not None
         now = now_ms()
         while not termination.requested and not parent_is_gone():
             if self._probes.has_results:
@@ -199,6 +203,7 @@ class _ManagerServer:
                 if self._placement_file is not None:
                     layout = self._placement_file.read_if_changed(now)
                     manager.placement.read_error = self._placement_file.trouble
+            self._conversion.advance(manager, now)
             probes = self._probes.collect(now, ready)
             for effect in ownership.step(StepInput(frames, now, probes, time.time_ns() // 1_000_000, layout), ready):
                 self._apply_effect(effect, now)
@@ -258,6 +263,8 @@ class _ManagerServer:
 
     def close(self) -> None:
         """Stop listening, then release the state."""
+        if self._conversion is not None:
+            self._conversion.close()
         self._probes.close()
         self._listeners.close()
         self._context.destroy(linger=0)

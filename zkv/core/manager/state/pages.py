@@ -152,6 +152,7 @@ def _changed_pages(stored: StoredState, persist: Persist) -> dict[str, Any]:
             "factors": dict(stored.factors),
             "filled": [[number, sorted(boots)] for number, boots in stored.backfilled.items()],
             "cluster_version": stored.cluster_version,
+            "is_converted": stored.is_converted,
             "anchor": stored.anchor,
             **release_0_7.stored_fields(stored.cluster_version),
         }
@@ -229,6 +230,7 @@ def _read(pages: Pages) -> StoredState:
         backfilled={number: frozenset(boots) for number, boots in about["filled"]},
         factors=about["factors"],
         cluster_version=version,
+        is_converted=about.get("is_converted", False),
         anchor=Anchor(*anchor) if anchor else anchor,
         users=UserTable.unpacked(body("users")) if about.get("has_users") else UserTable(),
         backups=tuple(
