@@ -95,9 +95,6 @@ SHARE_NEW_ENTRIES: Final = 256 * 1024
 """The further entries of collections that it creates in one shard. A node writes these ahead, in several steps."""
 SHARE_BYTES: Final = 36 * MIB
 """Its keys and written values in one shard, and the results there: two values of the default maximum size, and more."""
-OLD_TRANSACTION_KEYS: Final = 4096
-OLD_TRANSACTION_BYTES: Final = 4 * MIB
-"""The limits of a transaction in a cluster that lacks the feature `gateway-calls`."""
 GRACE_MS: Final = 4000
 """The time that a large transaction may ask for between two steps, besides the usual time."""
 OPEN_TRANSACTIONS: Final = 1024

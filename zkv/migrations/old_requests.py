@@ -35,7 +35,7 @@ def refuse_if_retired(
     op: int | bytes, ack: int, keys: Sequence[Any], values: Sequence[Any] | None, operands: Sequence[int] | None
 ) -> None:
     """Raise `Malformed` if a request has a retired form. The columns need not have been validated."""
-    if ack == wire.WATCH_IDLE_POLL:  # zkv 0.1 and 0.2
+    if ack == wire.WATCH_IDLE_POLL:  # zkv 0.1 and 0.2, which then continue with ordinary polls
         raise Malformed(retired.refusal("watch keys"))
     if isinstance(op, int) and op in retired.OPERATIONS:
         raise Malformed(retired.refusal(retired.OPERATIONS[op]))

@@ -97,7 +97,7 @@ def test_jobs_that_return_to_the_head_do_not_hide_an_older_one(returned, delay_m
     assert age(bench) == 400
 
 
-def test_jobs_of_an_earlier_release_have_no_age_and_do_not_hide_later_ones(monkeypatch):
+def test_jobs_that_are_stored_without_a_time_have_no_age_and_do_not_hide_later_ones(monkeypatch):
     bench = cluster()
     with monkeypatch.context() as patch:
         patch.setattr(claims, "ready_now", lambda _: 0)

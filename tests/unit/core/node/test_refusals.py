@@ -27,6 +27,6 @@ def test_counts_of_ever_new_users_are_bounded_and_keep_the_highest():
     assert refusals.counts["frequent"] == 2
 
 
-def test_status_adds_up_the_nodes_and_accepts_those_of_earlier_releases():
+def test_status_adds_up_the_nodes_and_accepts_those_without_refusals():
     total = denial_status([{"denied": {"a": 1, "b": 2}}, {}, {"denied": {"b": 3}}])["denied"]
     assert list(total.items()) == [("b", 5), ("a", 1)]
