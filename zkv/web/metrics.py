@@ -93,10 +93,9 @@ class Metrics(Collector):
         view = self._view
         yield _family("manager_up", "Whether a manager replied to the last poll.", [], [[view.is_fresh]])
         yield from top_metrics(view.top, with_keys=self._with_keys)
+        shown = shown_nodes(view.status) if view.status else []  # it is empty until the manager has replied
         # If several members have the same name, prefer the one that is up.
-        nodes = {
-            node["name"]: node for node in sorted(shown_nodes(view.status), key=lambda node: node["state"] == "up")
-        }
+        nodes = {node["name"]: node for node in sorted(shown, key=lambda node: node["state"] == "up")}
         reports = {name: view.reports[node["boot"]] for name, node in nodes.items() if node["boot"] in view.reports}
         if view.is_fresh:
             yield from self._cluster_metrics()

@@ -14,9 +14,11 @@ from zkv.core.keys import pack_tuple
 from zkv.core.node.measurements.latency_stats import SLOWEST, LatencyStats
 from zkv.core.operations import GET, PUT, WATCH
 from zkv.core.protocol import wire
+from zkv.monitor.observer import View
 from zkv.monitor.rates import combine_rates, rates_between
 from zkv.monitor.summaries import Summarizer, TimelineEntry
 from zkv.web import charts
+from zkv.web.metrics import Metrics
 
 
 def interruption_ms(entry: TimelineEntry) -> int:
@@ -91,3 +93,8 @@ def test_earlier_suspicion_does_not_extend_write_interruption() -> None:
             {"kind": kind, "time_ms": time_ms, "node": "a", "text": "", "silence_ms": 400, "duration_ms": 10}
         )
     assert interruption_ms(summarizer.timeline[-1]) == 20
+
+
+def test_metrics_before_the_first_reply_report_the_manager_as_down() -> None:
+    samples = [sample for family in Metrics(View()).collect() for sample in family.samples]
+    assert [(sample.name, sample.value) for sample in samples] == [("zkv_manager_up", 0)]
