@@ -22,7 +22,6 @@ from zkv.launcher.remote.backends import spawn, stop_command
 from zkv.launcher.remote.hostfile import Host
 from zkv.launcher.remote.pipes import Pipes
 from zkv.launcher.spec import ClusterSpec
-from zkv.launcher.supervisor import Phase
 from zkv.runtime.logs.lines import json_line
 
 
@@ -31,7 +30,6 @@ class LinkOwner(Protocol):
 
     run_dir: RunDir
     spec: ClusterSpec
-    phase: Phase
 
     @property
     def phase(self) -> str: ...
