@@ -69,7 +69,7 @@ def test_jobs_keep_their_causes(kv, tools):
     do = caller(kv, JOBS)
     causes = {b"none": b"", b"failed": CAUSE, b"expired": EXPIRED_CAUSE}
     do("queue.put_with_causes", [[name, 1, 0, 0, 5, True, cause] for name, cause in causes.items()])
-    do("queue.put", [[b"abandoned", 1, 0, 0, 0, False]]), do("queue.take", 1, 0, 1)
+    do("queue.put", [[b"abandoned", 1, 0, 0, 0, False]]), do("queue.take_with_causes", 1, 0, 1)
     tools[0](), tools[1]()
     assert {row[0]: row[-1] for row in do("queue.dead_with_causes", 0, 9)} == causes | {b"abandoned": EXPIRED_CAUSE}
 
