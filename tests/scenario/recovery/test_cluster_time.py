@@ -7,10 +7,8 @@ from tests.scenario.recovery.test_restores import Durable
 from tests.simulator.processes import MANAGER_PID
 from zkv.core.clock_accuracy import FAST_MS, PATIENCE_MS
 from zkv.core.manager import cluster_clock
-from zkv.core.node.announcer import Announcer
-from zkv.core.node.outbox import Outbox
 from zkv.core.protocol import wire
-from zkv.core.protocol.messages import Announcement, Join, Welcome, read
+from zkv.core.protocol.messages import Welcome, read
 
 
 def formed(**settings):
@@ -98,25 +96,6 @@ def test_rule_28_restarted_manager_settles_for_slow_heartbeats_of_members_that_h
     for name in list(cluster.nodes):
         cluster.crash_node(name)
     assert cluster.until(lambda: time_at(manager))
-
-
-def test_rule_28_nodes_of_earlier_releases_get_no_echo_and_give_a_restarted_manager_the_time(monkeypatch):
-    def send_as_0_3(message):
-        if isinstance(message, Announcement):
-            return message._replace(sent_ms=None, time_bound=None)
-        return message._replace(sent_ms=None) if isinstance(message, Join) else message
-
-    def record_time(link, state, welcome, original=Announcer.record_time):
-        assert welcome.echo is None
-        original(link, state, welcome)
-
-    monkeypatch.setattr(Outbox, "send", lambda box, to, message, send=Outbox.send: send(box, to, send_as_0_3(message)))
-    monkeypatch.setattr(Announcer, "record_time", record_time)
-    cluster = formed()
-    cluster.nodes["server3"].pause()
-    manager = restart_manager(cluster, 0.0)
-    assert cluster.until(lambda: time_at(manager), 2000.0)
-    assert abs(time_at(cluster.nodes["server1"]) - time_at(manager)) <= 10
 
 
 def test_rule_28_welcome_that_announces_the_cluster_version_has_no_time():

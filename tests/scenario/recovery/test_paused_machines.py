@@ -5,7 +5,9 @@ import pytest
 from tests.scenario.managed_cluster import ManagedCluster
 from tests.simulator.processes import MANAGER_PID, ClientProcess
 from tests.simulator.variants.pause_run import time_at
+from zkv import __version__
 from zkv.core import operations
+from zkv.core.cluster_version import MANAGER_RELEASE
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import Echo, Welcome, encode
@@ -107,7 +109,8 @@ def test_rule_28_manager_that_boots_with_a_wrong_date_takes_the_time_of_the_node
 def test_rule_28_node_jumps_only_to_the_time_of_a_manager_that_has_its_map(is_current):
     cluster, _, node = formed()
     before_ms, boot = time_at(node), cluster.manager.core.boot
-    welcome = Welcome(cluster.settings.to_wire(), "", "", boot, before_ms + HOUR_MS, Echo(node.now_ms(), 0.0))
+    settings = node.core.state.recorded_settings() | {MANAGER_RELEASE: __version__}
+    welcome = Welcome(settings, "", "", boot, before_ms + HOUR_MS, Echo(node.now_ms(), 0.0))
     version = node.core.map.version - (not is_current)
     node.core.step([(MANAGER, encode(welcome, cluster.cluster, boot, node.boot, version))], node.now_ms())
     assert time_at(node) == pytest.approx(before_ms + HOUR_MS * is_current, abs=200)

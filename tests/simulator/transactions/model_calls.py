@@ -36,6 +36,13 @@ _CLASSES: Final = {
     SORTED_SET: SortedSetOperations,
     STREAM: StreamOperations,
 }
+_VERBS_WITH_CAUSES: Final = {
+    "dead": "queue.dead_with_causes",
+    "get": "queue.get_with_cause",
+    "jobs": "queue.jobs_with_causes",
+    "page": "queue.page_with_causes",
+    "take": "queue.take_with_causes",
+}
 _LINES: Final = dict(
     zip(JOB_STATES, (job_lines.DELAYED, job_lines.LAST, job_lines.READY, job_lines.TAKEN), strict=True)
 )
@@ -117,13 +124,23 @@ def _add_next(call: ModelCall, tx: TransactionOperations | None) -> Procedure[An
 def _on_queue(call: ModelCall, tx: TransactionOperations | None) -> Procedure[Any]:
     arguments = [_LINES[call.arguments[0]]] if call.method == "page" else call.arguments
     is_blind = tx is not None and call.method not in ("length", "add")
-    verb = f"queue.{call.method}", *arguments
+    verb = _VERBS_WITH_CAUSES.get(call.method, f"queue.{call.method}"), *arguments
     result = yield from (tx or CLIENT)._call_collection(checked_key(call.key), verb, is_blind=is_blind)
     if is_blind and call.method == "done":
         return [True] * len(arguments[0])  # otherwise the transaction must fail
     if call.method == "clear":
         return None
-    return result[0] if call.method in ("page", "jobs") else result
+    if call.method in _VERBS_WITH_CAUSES:
+        return _without_causes(call.method, result)
+    return result
+
+
+def _without_causes(method: str, result: Any) -> Any:
+    """Return the jobs of a result without their last fields, the causes of failures, which the model does not keep."""
+    if method == "get":
+        return None if result is None else result[:-1]
+    rows = result[0] if method in ("page", "jobs") else result
+    return [row[:-1] for row in rows]
 
 
 def _on_key(call: ModelCall, tx: TransactionOperations) -> Procedure[Any]:
