@@ -29,7 +29,6 @@ LONGEST: Final = 4096
 RARE_MESSAGES: Final = (
     messages.Refused(1, wire.BAD_REQUEST, "no"),
     messages.Fragment(1, 0, 2, wire.encode_header(wire.REQUEST, 0, 2**40, 0, 0)),
-    messages.Offer(0, 1, [1]),
     messages.DigestPull(1, 0, [0], [1]),
     messages.Digests(1, [messages.DigestPage(0, [1], True)]),
     messages.Renew(2**40 - 1),

@@ -72,10 +72,10 @@ def test_shards_of_agrees_with_shard_of_for_any_mixture():
             assert shards_of(keys, 1024) == [shard_of(key, 1024) for key in keys], keys
 
 
-@pytest.mark.parametrize(("namespace", "number"), [("shop", 1), ("{shop}", 2)])
-def test_a_table_of_users_has_a_new_format_only_if_it_grants_braces(namespace, number):
+@pytest.mark.parametrize("namespace", ["shop", "{shop}"])
+def test_a_table_of_users_is_written_in_format_2_with_or_without_braces(namespace):
     table = UserTable().with_user(User("shop", 5, 1, {namespace: True}, 1))
-    assert (wire.unpack(table.packed)[0], UserTable.unpacked(table.packed)) == (number, table)
+    assert (wire.unpack(table.packed)[0], UserTable.unpacked(table.packed)) == (2, table)
 
 
 def test_the_filter_of_used_keys_tells_the_keys_of_one_shard_apart():

@@ -24,7 +24,7 @@ from zkv.core.transport.token_bucket import TokenBuckets
 CLIENT_TO_MANAGER: Final = frozenset((wire.HELLO, wire.MAP_PULL, wire.ACCUSE, wire.LEADER_PULL))
 CLIENT_TO_NODE: Final = frozenset((wire.HELLO, wire.MAP_PULL, wire.REQUEST, wire.FRAGMENT, wire.FRAGMENT_ACK))
 PEER_REQUESTS: Final = frozenset(
-    (wire.BATCH, wire.LEASE, wire.TAIL_PULL, wire.FENCE, wire.READ_LEASE, wire.READ_RECALL, wire.OFFER, wire.RESOLVE)
+    (wire.BATCH, wire.LEASE, wire.TAIL_PULL, wire.FENCE, wire.READ_LEASE, wire.READ_RECALL, wire.RESOLVE)
 ) | {wire.CACHE_LEASE, wire.TALLY_PULL, wire.DIGEST_PULL}
 PEER_REPLIES: Final = frozenset(
     (wire.ACK, wire.GRANT, wire.TAILS, wire.FENCED, wire.READ_GRANT, wire.READ_RETURN, wire.TALLY, wire.DIGESTS)

@@ -99,8 +99,7 @@ READ_RECALL: Final = 42
 READ_RETURN: Final = 43
 # Node -> manager, continued
 RENEW: Final = 44
-# Learner -> primary
-OFFER: Final = 45
+# 45 is retired, and must not be used again
 # Any process <-> one of several managers
 LEADER_PULL: Final = 46
 LEADER: Final = 47
@@ -158,7 +157,6 @@ LONG: Final = frozenset(
         FENCE,
         FENCED,
         READ_GRANT,
-        OFFER,
         DIGEST_PULL,
         DIGESTS,
         LEADER,
