@@ -177,6 +177,16 @@ except ImportError as error:
     assert python(code, cwd=installation) == ["ImportError"]
 
 
+@pytest.mark.parametrize("name", ["cachelib", "celery", "django", "dogpile", "kombu", "optuna", "starlette", "torch"])
+def test_adapter_refuses_to_join_a_process_of_another_release(name):
+    tree = ast.parse(path_of(f"zkv.integrations.{name}").read_bytes())
+    assert "require_same_release(__name__)" in map(ast.unparse, tree.body)
+
+
+def test_client_of_the_subpackage_is_complete_too():
+    assert "zkv.client.recipes.queues" in python("import sys; from zkv.client import Client; print(*sys.modules)")
+
+
 def test_program_starts_no_cluster_of_another_release(installation):
     code = """
 import pathlib

@@ -40,7 +40,10 @@ The client protocol is in `zkv.core.client`, and its sockets are in `zkv.runtime
 
 from __future__ import annotations
 
+import importlib
 from typing import TYPE_CHECKING, Any
+
+from zkv._release import FOR_CLIENTS, import_now
 
 if TYPE_CHECKING:
     from zkv.client.async_client import AsyncClient
@@ -74,6 +77,6 @@ if not TYPE_CHECKING:  # a type checker would accept every name
     def __getattr__(name: str) -> Any:
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        import importlib  # import on demand: importing asyncio takes as long as importing all of zkv
-
+        if name in ("Client", "AsyncClient"):
+            import_now(FOR_CLIENTS)  # a program must not need the files later, when they may have been replaced
         return getattr(importlib.import_module(_MODULES.get(name, "zkv.client.results")), name)

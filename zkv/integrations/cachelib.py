@@ -17,9 +17,12 @@ from typing import Any, Final
 from cachelib import BaseCache
 from cachelib.serializers import BaseSerializer
 
+from zkv._release import require_same_release
 from zkv.client.arguments import TTL_LIMIT_S
 from zkv.errors import UsageError
 from zkv.integrations.clients import client_at, is_counter
+
+require_same_release(__name__)
 
 Timeout = int | timedelta | None
 Prefix = str | Callable[[], str] | None

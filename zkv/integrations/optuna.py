@@ -17,6 +17,9 @@ from optuna.storages.journal import BaseJournalBackend
 from optuna.storages.journal._base import BaseJournalSnapshot  # not exported elsewhere
 
 from zkv import Client, TooLarge
+from zkv._release import require_same_release
+
+require_same_release(__name__)
 
 FIRST_PAGE: Final = 2
 """The number of records in the first request of a read. Most reads find only one, the worker's own."""

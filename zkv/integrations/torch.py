@@ -12,6 +12,9 @@ import torch.distributed as dist
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousStateError, dynamic_rendezvous
 
 from zkv import Client, TimedOut, WrongType, ZkvError
+from zkv._release import require_same_release
+
+require_same_release(__name__)
 
 _STORES: Final[list[Store]] = []
 """Keeps stores alive. torch references only the C++ half of a store, whose calls fail if the Python half is

@@ -12,6 +12,7 @@ from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
+from zkv._release import FOR_TRANSFERS, import_now
 from zkv.cli.common.admin_context import slow_admin_options
 from zkv.cli.common.change_events import leaving_event
 from zkv.cli.common.client_context import decode_argument, decode_tuple, tuple_option
@@ -147,6 +148,7 @@ def load(
     from zkv.dump.loading import InPlace, count
     from zkv.dump.room import Evictions
 
+    import_now(FOR_TRANSFERS)  # verifying a large file may take long
     started_s = time.monotonic()
     tally = WriteTally()
     report = partial(describe_tally, tally, "key", "loaded", "repeat the command to load the rest")

@@ -6,6 +6,9 @@ callbacks       runs the callbacks of `AsyncResult.then` under gevent and eventl
 chords          counts the finished parts of a chord, and sends its callback
 """
 
+from zkv._release import require_same_release
 from zkv.integrations.celery.backend import ZkvBackend
+
+require_same_release(__name__)
 
 __all__ = ["ZkvBackend"]

@@ -19,9 +19,12 @@ celery_worker   what a Celery worker needs beyond kombu's interface
 
 from kombu.transport import TRANSPORT_ALIASES
 
+from zkv._release import require_same_release
 from zkv.integrations.kombu.channel import Channel
 from zkv.integrations.kombu.topology import EXCHANGES, QUEUES
 from zkv.integrations.kombu.transport import Transport
+
+require_same_release(__name__)
 
 __all__ = ["EXCHANGES", "QUEUES", "Channel", "Transport"]
 

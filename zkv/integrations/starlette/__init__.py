@@ -7,9 +7,12 @@ limits      `rate_limit`
 common      what sessions and limits share
 """
 
+from zkv._release import require_same_release
 from zkv.integrations.starlette.limits import rate_limit
 from zkv.integrations.starlette.sessions import BOUND_ID_PREFIX as BOUND_ID_PREFIX
 from zkv.integrations.starlette.sessions import FORTNIGHT_S as FORTNIGHT_S
 from zkv.integrations.starlette.sessions import SessionMiddleware, renew_session
+
+require_same_release(__name__)
 
 __all__ = ["SessionMiddleware", "rate_limit", "renew_session"]

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import click
 
+from zkv._release import FOR_TRANSFERS, import_now
 from zkv.cli.common.client_context import ClientContext, decode_argument, operation, ttl_option, tuple_option
 from zkv.cli.common.options import EXIT_CONDITION, UserPath
 from zkv.cli.common.output import echo
@@ -185,6 +186,7 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
     from zkv.transfer.records import ReadOptions
     from zkv.transfer.staging import ImportStaging
 
+    import_now(FOR_TRANSFERS)  # reading a large source may take long
     context = ClientContext(ctx, options)
     tally = WriteTally()
     reading = ReadOptions(*(options[name] for name in ReadOptions._fields))
