@@ -138,7 +138,7 @@ def _options(command: click.Command) -> dict[str, Row]:
 
 def _row(option: click.Option) -> Row:
     """Describe an option. Its help may end with notes such as `[env var: NAME; default: TEXT]`."""
-    text, _, notes = option.help or "".partition("  [")
+    text, _, notes = (option.help or "").partition("  [")
     noted = dict(re.findall(r"(default|env var): (.*?)(?:; (?=default: )|\](?:  \[|$))", notes))
     assert noted or not notes, f"the help of {option.opts[0]} ends with an unknown note: {notes}"
     sentences = [markup.inline(text), _values(option)]

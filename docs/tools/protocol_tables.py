@@ -17,7 +17,7 @@ from pkgutil import iter_modules
 from types import ModuleType
 from typing import Any, Final
 
-from zkv.core import features, operations, shardmap
+from zkv.core import operations, shardmap
 from zkv.core.node.execution.staging import FUNCTIONS
 from zkv.core.protocol import collections, messages, wire
 from zkv.core.protocol.collections import VERBS
@@ -112,18 +112,6 @@ def _operation_name(number: int) -> str:
     return operations.TABLE[number].name.upper().replace(" ", "_")
 
 
-def _features() -> Iterator[Row]:
-    for feature in sorted(features.SUPPORTED):
-        guarded = [_operation_name(number) for number, needed in operations.FEATURE_OF.items() if needed == feature]
-        if feature == features.FULL_COLLECTIONS:
-            guarded.append("the [verbs](#collections) with an asterisk")
-        elif feature == features.STREAMS:
-            guarded.append("the verbs of streams")
-        else:
-            guarded += [f"`{name}`" for name, verb in VERBS.items() if verb.feature == feature]
-        yield ", ".join(guarded) or "none", f"`{feature}`"
-
-
 def _verbs() -> Iterator[Row]:
     """Yield each verb with its effect, and with the names that its function gives to the arguments."""
     effects = {code: str(name).lower() for code, name in _matching(collections, "READS|CHANGES|GROWS|POPS")}
@@ -132,7 +120,7 @@ def _verbs() -> Iterator[Row]:
             subject, *arguments = inspect.signature(FUNCTIONS[name]).parameters
             arguments = ["name", *arguments] if subject == "group" else arguments  # see `groups.verb`
             arguments = arguments[: len(verb.arguments)]
-            yield effects[verb.effect], name + "*" * (verb.feature == features.FULL_COLLECTIONS), ", ".join(arguments)
+            yield effects[verb.effect], name, ", ".join(arguments)
 
 
 def _limits() -> Iterator[Row]:
@@ -155,7 +143,6 @@ def _tables() -> dict[str, Iterable[Row]]:
         "events": _matching(wire, "[A-Z]+_EVENT"),
         "verbs": _verbs(),
         "limits": _limits(),
-        "features": _features(),
     }
 
 

@@ -13,6 +13,7 @@ from tests.compat.contents import LONG_S
 from tests.compat.support import WAIT_S, cli
 from tests.support.gateway import OK, RawClient, Typed, error_of, gateway_in_thread
 from zkv.gateway import limits
+from zkv.gateway.execution.cursors import CURSORS
 
 SCRIPT = b"return {redis.call('get', KEYS[1]), ARGV[1]}"
 RANKS = [b"%04d" % rank for rank in range(1001)]
@@ -85,7 +86,11 @@ def check(ask, database_0, facts):
     assert [(request, ask(*request)) for request, _ in READS] == READS
     assert ask("expiretime", "expiring") == pytest.approx(facts["expires_at_s"], abs=2 * WAIT_S)
     cursor, page = ask("zscan", "ranks", facts["gateway"]["cursor"])
-    assert (cursor, page[::2]) == (b"0", RANKS[facts["gateway"]["scanned"] :])
+    if facts["gateway"]["cursor"] in CURSORS:
+        assert (cursor, page[::2]) == (b"0", RANKS[facts["gateway"]["scanned"] :])
+    else:  # a cursor of 0.3 starts the scan again, which then returns every member
+        last_cursor, last_page = ask("zscan", "ranks", cursor)
+        assert (last_cursor, page[::2] + last_page[::2]) == (b"0", RANKS)
 
     # The gateways of two releases deliver each other's messages only if they store them alike.
     messages = database_0.stream(("zkv:gateway:messages", 0))

@@ -61,10 +61,6 @@ def append(path, code):
     path.write_text(f"{path.read_text()}\n\n{code}")
 
 
-def add_feature(package, constant):
-    insert_after(package / "core/features.py", "SUPPORTED", f"{constant} = 'example'\nSUPPORTED |= {{{constant}}}")
-
-
 def run_python(package, *arguments):
     """Run Python with the copy in place of the real package, and return its output."""
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(package.parent), str(ROOT)])}
@@ -85,7 +81,6 @@ def package(tmp_path):
 
 
 def test_example_of_an_operation_passes_the_checks_of_the_simulator(package):
-    add_feature(package, "GETDEL")
     insert_after(package / "core/operations.py", "DELETES", example("def _getdel") + "DELETES |= {GETDEL}")
     declaration = "DECLARATIONS[operations.GETDEL] = DECLARATIONS[operations.DELETE]"
     insert_after(package / "core/node/access/needs.py", "DECLARATIONS", declaration)
@@ -100,7 +95,6 @@ def test_example_of_an_operation_passes_the_checks_of_the_simulator(package):
 
 
 def test_example_of_a_verb_moves_a_field(package):
-    add_feature(package, "HASH_RENAME")
     row = example('"hash.rename": Verb')
     insert_after(package / "core/protocol/collections.py", "VERBS", f"VERBS |= {{{row}}}")
     append(package / "core/node/collections/hashes.py", example("def rename(hash_"))
