@@ -206,7 +206,12 @@ class _Watch(WatchOperations, RowWatch):
         self._check_events(call)
         super()._handle_shared_reply(poll, call)
 
-    def _handle_empty_reply(self, poll: Any, call: Call) -> bool:
+    def _handle_reply(self, poll: Any, call: Call, replies: Any) -> None:
+        if call.done:
+            self._check_reply(poll, call)
+        super()._handle_reply(poll, call, replies)
+
+    def _check_reply(self, poll: Any, call: Call) -> None:
         versions, _, statuses, _ = call.columns()
         for at, (shard, token) in enumerate(zip(poll.shards, call.operands or (), strict=True)):
             if statuses[at] == wire.GONE and versions[at] <= token:
@@ -218,7 +223,6 @@ class _Watch(WatchOperations, RowWatch):
                     "wrong-watch", f"the watch token of shard {shard} decreased from {token} to {versions[at]}"
                 )
         self._check_events(call)
-        return super()._handle_empty_reply(poll, call)
 
     def _check_events(self, call: Call) -> None:
         if not any(call.columns()[1]):

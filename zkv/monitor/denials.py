@@ -8,8 +8,8 @@ from typing import Any
 
 
 def denial_status(reports: Iterable[Mapping[str, Any]]) -> dict[str, dict[str, int]]:
-    """Return the field `denied` of the status: the count of each user, highest first. Nodes before 0.3 report none."""
+    """Return the field `denied` of the status: the count of each user, highest first."""
     total: Counter[str] = Counter()
     for report in reports:
-        total.update(report.get("denied", {}))
+        total.update(report["denied"])
     return {"denied": dict(total.most_common())}

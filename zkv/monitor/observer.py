@@ -87,7 +87,7 @@ class View:
     """Number of events of each kind since this process started to observe the cluster."""
     joins: Mapping[str, int] = field(default_factory=dict)
     """How often each node has joined or come back since then."""
-    usage: Mapping[str, Mapping[str, Any] | None] = field(default_factory=dict)
+    usage: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     """The latest of the `usage_reports` of each node."""
     top: Mapping[str, Any] = field(default_factory=dict)
     """The result of `combine_usage`, or empty while no node has finished a census."""
@@ -187,7 +187,7 @@ def _with_usage(view: View, replies: Mapping[str, Mapping[str, Any]]) -> View:
     usage = {boot: report for boot, report in {**view.usage, **usage_reports(replies)}.items() if boot in up}
     if usage == view.usage:
         return view
-    is_first_census = not view.top and any(report and not report["census"] for report in usage.values())
-    has_top = any(usage.values()) and not is_first_census  # partial sums would look like a loss of data
+    is_first_census = not view.top and any(not report["census"] for report in usage.values())
+    has_top = bool(usage) and not is_first_census  # partial sums would look like a loss of data
     top = combine_usage(view.status, usage, TOP_KEYS, TOP_NAMESPACES, lists_policies=True) if has_top else {}
     return replace(view, usage=usage, top=top)

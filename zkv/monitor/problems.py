@@ -19,7 +19,7 @@ def problems(status: Mapping[str, Any]) -> dict[str, bool]:
     has_other_cause = is_unavailable or starting_shards(status) or status["health"] == "forming"
     is_replicated = status["replicas"] > 1 and not status["short_shards"] and not status["withheld_shards"]
     has_vital_domain = any(len(stakes) > 1 and stakes[0]["lost_shards"] for stakes in status["stakes"].values())
-    versions = {process.get("version") for process in (status, *status["nodes"]) if process.get("state", "up") == "up"}
+    versions = {status["version"], *(node["version"] for node in status["nodes"] if node["state"] == "up")}
     has_bad_layout = False
     if layout:
         has_bad_layout = bool(layout["refused"] or (layout["warnings"] and not status["withheld_shards"]))
@@ -27,7 +27,7 @@ def problems(status: Mapping[str, Any]) -> dict[str, bool]:
         "manager_waiting": bool(status["recovery"]) and not has_other_cause,
         "diverged": diverged,
         "foreign_nodes": bool(status["visitors"]),
-        "time_offset": is_notable(status.get("time_offset_s")),
+        "time_offset": is_notable(status["time_offset_s"]),
         "old_data": bool(status.get("doubt")),
         "placement_file": has_bad_layout,
         "not_spread": is_replicated and has_vital_domain and not status["moving"]["shards"],
@@ -39,13 +39,13 @@ def unevictable_bytes(view: View) -> dict[str, int]:
     """Estimate the memory that neither eviction nor overflow can free, for each node that is up, by name.
 
     A census covers only primary shards, so each replica counts like the average shard of its primary. Without a census,
-    which nodes before release 0.5 do not provide for this, the cluster's eviction policy decides for all keys.
+    the cluster's eviction policy decides for all keys.
     """
     total: defaultdict[int, float] = defaultdict(float)
     evictable: defaultdict[int, float] = defaultdict(float)
     for replicas, shards in Counter(shard.replicas for shard in view.map.shards).items():
-        census = (view.usage.get(f"{replicas[0]:016x}") or {}).get("census")
-        if census and census.get("memory_bytes"):
+        census = view.usage.get(f"{replicas[0]:016x}", {}).get("census")
+        if census and census["memory_bytes"]:
             for boot in replicas:
                 total[boot] += census["memory_bytes"] * shards / census["shards"]
                 evictable[boot] += census["evictable_bytes"] * shards / census["shards"]

@@ -11,50 +11,31 @@ from zkv.core.protocol.collections import KIND_NAMES
 from zkv.text.tuple_keys import key_to_json
 
 SILENT: Final = "did not reply"
-OUTDATED: Final = "runs an earlier release"
 _FIGURES: Final = ("keys", "bytes", "disk_bytes", "operations_per_s")
 
 Report = Mapping[str, Any]
 Row = dict[str, Any]
 
 
-def usage_reports(replies: Mapping[str, Report]) -> dict[str, Report | None]:
-    """Return the field `top` of the replies that have one, by boot id, and None for each node of an earlier release.
-
-    The rates of users are added to it.
-    """
-    return {
-        boot: reply["top"] | {"user_rates": reply["user_rates"]} if "top" in reply else None
-        for boot, reply in replies.items()
-        if reply.get("top", True)
-    }
+def usage_reports(replies: Mapping[str, Report]) -> dict[str, Report]:
+    """Return the field `top` of the replies that have one, by boot id. The rates of users are added to it."""
+    return {boot: reply["top"] | {"user_rates": reply["user_rates"]} for boot, reply in replies.items() if reply["top"]}
 
 
 def combine_usage(
-    status: Report,
-    reports: Mapping[str, Report | None],
-    limit: int,
-    namespace_limit: int,
-    *,
-    lists_policies: bool = False,
+    status: Report, reports: Mapping[str, Report], limit: int, namespace_limit: int, *, lists_policies: bool = False
 ) -> Row:
     """Return the object that `zkv admin top --json` prints, from the manager's status and `usage_reports`.
 
     With `lists_policies`, the namespaces that have a policy are listed even beyond `namespace_limit`.
     """
     policies = {
-        row["name"]: {"quota_bytes": row["quota_bytes"], "eviction": row["eviction"]}
-        for row in status.get("namespaces", ())
+        row["name"]: {"quota_bytes": row["quota_bytes"], "eviction": row["eviction"]} for row in status["namespaces"]
     }
     names = {node["boot"]: node["name"] for node in status["nodes"] if node["state"] == "up"}
-    by_name = [(name, reports.get(boot)) for boot, name in names.items()]
-    known = [(name, report) for name, report in by_name if report]
+    known = [(name, reports[boot]) for boot, name in names.items() if boot in reports]
     counted = [report for _, report in known if report["census"]]
-    missing = [
-        {"node": name, "reason": OUTDATED if boot in reports else SILENT}
-        for boot, name in names.items()
-        if not reports.get(boot)
-    ]
+    missing = [{"node": name, "reason": SILENT} for boot, name in names.items() if boot not in reports]
     return {
         "hot_keys": _hot_keys(known)[:limit],
         "largest_keys": _largest(known, "values")[:limit],

@@ -20,7 +20,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import ClientRoute, ReaderRoute
 from zkv.core.protocol.collections import HASH, Header
 from zkv.core.protocol.messages import Status, StatusPull, encode, read
-from zkv.monitor.top import OUTDATED, SILENT, combine_usage, usage_reports
+from zkv.monitor.top import SILENT, combine_usage, usage_reports
 from zkv.text.top import top_text, top_warnings
 from zkv.web.top_metrics import top_metrics
 
@@ -39,7 +39,7 @@ def top(bench, pids="PBQC", limit=10, **replies):
     bench.advance(1000)
     replies |= {pid: read(Status, pull(bench, pid, 10**6)).report for pid in pids}
     nodes = [{"boot": pid, "name": pid, "state": "up"} for pid in bench.boots.values() if bench.processes[pid].alive]
-    return combine_usage({"nodes": nodes, "shards": 2}, usage_reports(replies), limit, limit)
+    return combine_usage({"nodes": nodes, "shards": 2, "namespaces": []}, usage_reports(replies), limit, limit)
 
 
 def counted(bench):
@@ -107,9 +107,9 @@ def test_keys_count_once_and_are_found_after_a_takeover():
     assert (len(emptied["largest_keys"]), emptied["largest_collections"], emptied["total"]["keys"]) == (2, [], 2)
 
 
-def test_silent_and_earlier_nodes_are_named():
-    found = top(cluster(), "PB", Q={"slow": []}, C={"top": None})
-    assert found["missing_nodes"] == [{"node": "C", "reason": SILENT}, {"node": "Q", "reason": OUTDATED}]
+def test_silent_nodes_are_named():
+    found = top(cluster(), "PB", C={"top": None})
+    assert found["missing_nodes"] == [{"node": "C", "reason": SILENT}, {"node": "Q", "reason": SILENT}]
     assert found["counted_shards"] == 1
     check_wording("\n".join(top_warnings(found)))
 

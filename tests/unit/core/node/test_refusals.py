@@ -28,5 +28,5 @@ def test_counts_of_ever_new_users_are_bounded_and_keep_the_highest():
 
 
 def test_status_adds_up_the_nodes_and_accepts_those_without_refusals():
-    total = denial_status([{"denied": {"a": 1, "b": 2}}, {}, {"denied": {"b": 3}}])["denied"]
+    total = denial_status([{"denied": {"a": 1, "b": 2}}, {"denied": {}}, {"denied": {"b": 3}}])["denied"]
     assert list(total.items()) == [("b", 5), ("a", 1)]
