@@ -380,3 +380,9 @@ def test_user_with_one_namespace_loads_converted_jobs(cluster, kv, tmp_path):
         command(target, "admin", "load", str(tmp_path / "copy"), "--into=shop", ZKV_SECRET_FILE=secret)
         with target.client(namespace="shop", secret=secret) as shop:
             check_each_state(shop, ids)
+
+
+def test_resharding_dumps_converted_jobs(cluster, kv, tmp_path):
+    ids = put_each_state(kv)
+    assert command(cluster, "admin", "reshard", "dump", str(tmp_path / "new"), "--shards=8")["keys"] == 1
+    check_each_state(kv, ids)

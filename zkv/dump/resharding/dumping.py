@@ -20,6 +20,7 @@ from zkv.dump.resharding import room
 from zkv.dump.resharding.manifest import DUMP_FILE, STATE_DIR, Manifest
 from zkv.dump.resharding.progress import Say, Stage, wait_for
 from zkv.errors import UsageError
+from zkv.migrations.old_jobs import convert_cluster
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.client.admin_namespaces import policies_in
 from zkv.runtime.files.places import VOLUME_ENTRIES
@@ -49,6 +50,7 @@ def dump_cluster(
     if any(file.name not in VOLUME_ENTRIES for file in directory.iterdir()):
         raise UsageError(f"{directory} is not empty: choose a new directory")
     status = _wait_until_whole(link, timeout_s)
+    convert_cluster(kv)  # the successor must be an exact copy, so it cannot convert anything itself
     old = link.settings()
     nodes = max(old.replicas, len(room.running_nodes(status)))
     settings = replace(old, **{"nodes": nodes, **changes})
@@ -82,6 +84,7 @@ def dump_cluster(
         _without_limits(settings),
         ShardMap.empty(manifest.successor),
         anchor=anchor,
+        is_converted=True,
         users=UserTable.unpacked(link.ask("users")["table"]),
     )
     with closing(Sqlite(directory / STATE_DIR)) as store:
