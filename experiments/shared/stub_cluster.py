@@ -16,6 +16,7 @@ import time
 from collections import Counter, defaultdict
 from typing import Any, Final
 
+from zkv import __version__
 from zkv.core.manager.effects import Persist, Publish, Send
 from zkv.core.manager.manager import Manager
 from zkv.core.mapsync.relay_tree import is_published
@@ -68,7 +69,8 @@ class StubCluster:
             boot, (host, place) = FIRST_BOOT + number, divmod(number, HOST_NODES)
             about = f"server{number}", f"tcp://10.0.{host}.1:{5560 + place}", f"zone{host % ZONES}"
             after_ms = within_ms * turn / count
-            self._send(after_ms, boot, Join(*about, bound=True, stack=FIRST_BOOT + host, host=f"host{host}"))
+            join = Join(*about, bound=True, stack=FIRST_BOOT + host, host=f"host{host}", version=__version__)
+            self._send(after_ms, boot, join)
             self._heartbeats[boot] = messages.encode(LOAD, CLUSTER, boot, 1, 0)
             after_ms += self._random.uniform(0, self.manager.settings.heartbeat_ms)
             heapq.heappush(self._coming, (self.now_ms + after_ms, boot, b""))

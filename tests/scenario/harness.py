@@ -44,6 +44,7 @@ from zkv.core.node.invariants import check_node
 from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
+from zkv.core.protocol.messages import Announcement, Join, read
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Delta, Member, Shard, ShardMap, shard_of
 
@@ -105,7 +106,7 @@ class Bench:
         boot = LOW + ord(pid[0]) + 256 * pid.count("'")
         self.boots[boot] = pid
         self._add(pid, Node(pid[0], boot, f"tcp://{pid}:1"))
-        self._send(Frame("M", pid, MANAGER, self._welcome()))
+        self._send(Frame("M", pid, MANAGER, self._welcome(self.clock_ms(pid))))
         self.settle()
 
     def client(self, pid: str) -> ClientCore:
@@ -120,11 +121,13 @@ class Bench:
         # Each clock has a different offset, so that code that compares the clocks of two processes fails.
         self.processes[pid] = Process(pid, core, 1e6 * ord(pid[0]), self.rates.get(pid[0], 1.0))
 
-    def _welcome(self) -> bytes:
+    def _welcome(self, sent_ms: float | None = None) -> bytes:
         cluster_ms = 0 if self.timeless else self.cluster_ms
         settings = self.settings.to_wire() | cluster_version.as_settings(cluster_version.CURRENT)
         settings[cluster_version.MANAGER_RELEASE] = __version__
         body = [settings, "tcp://m:1", "tcp://m:2", self.manager_boot, cluster_ms]
+        if sent_ms is not None:
+            body.append([sent_ms, self.now_ms])
         return wire.encode(wire.WELCOME, CLUSTER, self.manager_boot, 0, 0, body)
 
     def node(self, pid: str) -> Node:
@@ -217,7 +220,7 @@ class Bench:
 
     def welcome(self, pid: str) -> None:
         """Send a node a WELCOME. If the test has changed `manager_boot`, the node sees a restarted manager."""
-        self._send(Frame("M", pid, MANAGER, self._welcome()))
+        self._send(Frame("M", pid, MANAGER, self._welcome(self.clock_ms(pid))))
         self.settle()
 
     def tell(self, *pids: str) -> None:
@@ -274,7 +277,9 @@ class Bench:
         elif frame.kind == "RENEW":
             self._renew(self.boot(frame.sender))
         elif frame.kind in ("JOIN", "HELLO"):
-            self._send(Frame("M", frame.sender, MANAGER, self._welcome()))
+            is_node = frame.sender in self.boots.values()
+            sent_ms = read(Join if frame.kind == "JOIN" else Announcement, frame.data).sent_ms if is_node else None
+            self._send(Frame("M", frame.sender, MANAGER, self._welcome(sent_ms)))
 
     def _renew(self, primary: int) -> None:
         """Give all shards of `primary` new epochs, and send the new map to every live process."""

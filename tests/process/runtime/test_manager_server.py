@@ -19,7 +19,7 @@ import zmq
 
 from tests.process.support import BRIEFLY_STEADY, STEADY, WAIT_S, eventually, run, succeed, with_growing_timeout
 from tests.support.wording import check_wording
-from zkv import Client, LocalCluster
+from zkv import Client, LocalCluster, __version__
 from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
 from zkv.errors import ManagerUnreachable
@@ -145,7 +145,7 @@ def test_refused_connection_proves_node_dead(start: Start) -> None:
     _, endpoint = start("--bind", "tcp://127.0.0.1:0", "--in-memory", "--founding", "--nodes", "1", "--replicas", "1")
     with socket.create_server(("127.0.0.1", 0)) as listener:
         body = {"name": "n", "endpoint": f"tcp://127.0.0.1:{listener.getsockname()[1]}", "bound": True}
-        body["stack"] = stack_id()
+        body |= {"stack": stack_id(), "version": __version__}
         request(endpoint, wire.JOIN, body, wire.WELCOME)
         with AdminLink(endpoint, WAIT_S) as link:
             eventually(lambda: state_of_node(link) == "down", "it is down: a port that accepts proves nothing")

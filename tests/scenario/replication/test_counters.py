@@ -66,6 +66,7 @@ def test_later_cluster_has_higher_versions_although_its_first_exchange_of_time_w
     def first_version(formed_ms: int) -> int:
         bench = Bench(s="P", t="P", form=False, timeless=True)
         clock, now_ms = bench.node("P").state.clock, bench.clock_ms("P")
+        clock.forget(now_ms - 2000)  # otherwise the exchange at the node's start would count as the newer one
         clock.record_echo(formed_ms, now_ms - 2000, now_ms, bench.settings.round_trip_ms)
         assert not clock.at(now_ms)
         bench.tell("P")

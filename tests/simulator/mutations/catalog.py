@@ -697,7 +697,8 @@ def rule_28_time_taken_from_a_slow_exchange(patch: Patch) -> None:
     """A node that has just started serves the first cluster time that it gets, however late the reply is."""
 
     def record_echo(self: NodeClock, cluster_ms: int, sent_ms: float, now_ms: float, round_trip_ms: float) -> None:
-        self.record_reply(cluster_ms, now_ms)
+        if cluster_ms:
+            self._adjust(cluster_ms, sent_ms, now_ms)
 
     patch.set(NodeClock, "record_echo", record_echo)
 

@@ -9,8 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from zkv.core.clock_accuracy import has_lost_time
 from zkv.core.manager.cluster_clock import ClusterClock as ManagerClock
-from zkv.core.node.cluster_clock import LATE_REPLY_MS, RETRY_MS, SETTLING_MS, SYNC_INTERVAL_MS, ClusterClock
+from zkv.core.node.cluster_clock import RETRY_MS, SYNC_INTERVAL_MS, ClusterClock
 from zkv.core.settings import ClusterSettings
 
 DRIFT = 0.1
@@ -21,16 +22,14 @@ TRUE_MS = 1_700_000_000_000
 def exchange(clock: ClusterClock, sent_ms: float, made_ms: float, came_ms: float, offset_ms: int = TRUE_MS) -> None:
     """Send a request, and deliver a reply that the manager created when the node's clock showed `made_ms`."""
     clock.record_request(sent_ms)
-    clock.record_reply(int(made_ms + offset_ms), came_ms)
+    clock.record_echo(int(made_ms + offset_ms), sent_ms, came_ms, 0)
 
 
 def test_time_is_unknown_before_first_valid_reply() -> None:
     clock = ClusterClock(DRIFT)
     assert clock.at(500.0) == 0
-    clock.record_reply(TRUE_MS, 500.0)
-    assert clock.at(500.0) == 0, "no request was pending"
     clock.record_request(600.0)
-    clock.record_reply(0, 610.0)
+    clock.record_echo(0, 600.0, 610.0, 0)
     assert clock.at(610.0) == 0, "the manager does not know it either"
 
 
@@ -38,15 +37,15 @@ def test_delayed_first_reply_does_not_set_clock_ahead() -> None:
     clock = ClusterClock(DRIFT)
     for sent_ms in (0.0, 200.0, 4000.0):
         clock.record_request(sent_ms)  # the manager is not running yet
-    clock.record_reply(TRUE_MS + 5000, 5001.0)
+    clock.record_echo(TRUE_MS + 5000, 4000.0, 5001.0, 1000)
     assert TRUE_MS + 5000 - 1 <= clock.at(5000.0) <= TRUE_MS + 5000
 
 
 def test_sync_is_due_soon_after_first_reply_and_then_at_interval() -> None:
     clock = ClusterClock(DRIFT)
     assert clock.is_due(0.0)
-    exchange(clock, 0.0, 299.0, 300.0)
-    assert clock.is_due(300.0 + RETRY_MS), "the first reply may have been slow"
+    exchange(clock, 0.0, 29.0, 30.0)
+    assert clock.is_due(30.0 + RETRY_MS), "the first reply may have been slow"
     exchange(clock, 400.0, 401.0, 402.0)
     assert not clock.is_due(400.0 + SYNC_INTERVAL_MS - 1)
     assert clock.is_due(400.0 + SYNC_INTERVAL_MS)
@@ -59,11 +58,11 @@ def test_time_advances_without_manager() -> None:
     for number in range(100):
         clock.record_request(200.0 + number * SYNC_INTERVAL_MS)
     assert clock.at(100.0 + day_ms) == TRUE_MS + 100 + day_ms
-    clock.record_reply(0, 100.0 + day_ms)
+    clock.record_echo(0, 200.0, 100.0 + day_ms, 0)
     assert clock.at(100.0 + day_ms) == TRUE_MS + 100 + day_ms, "a reply without a time changes nothing"
 
 
-@pytest.mark.parametrize("wrong_ms", [-(10**9), -3000, 3000, 10**9])
+@pytest.mark.parametrize("wrong_ms", [-150, 3000, 10**9])
 def test_jump_at_manager_moves_clock_by_drift_margin_only(wrong_ms: int) -> None:
     clock = ClusterClock(DRIFT)
     exchange(clock, 0.0, 0.0, 0.0)
@@ -72,6 +71,13 @@ def test_jump_at_manager_moves_clock_by_drift_margin_only(wrong_ms: int) -> None
     assert moved_ms == (100 if wrong_ms > 0 else -100)
     exchange(clock, 2000.0, 2000.0, 2000.0)
     assert clock.at(2000.0) == TRUE_MS + 2000, "the clock returns to the true time"
+
+
+def test_clock_does_not_follow_a_manager_that_has_lost_time() -> None:
+    clock = ClusterClock(DRIFT)
+    exchange(clock, 0.0, 0.0, 0.0)
+    exchange(clock, 1000.0, 1000.0, 1000.0, TRUE_MS - 10**9)
+    assert clock.at(1000.0) == TRUE_MS + 1000
 
 
 def test_slow_exchange_leaves_offset_unchanged() -> None:
@@ -87,97 +93,33 @@ def test_slow_exchange_leaves_offset_unchanged() -> None:
 def test_clock_error_is_bounded_and_converges(delays: list[tuple[int, int]], drift: float) -> None:
     """`delays` holds the delay of each request and its reply, and `drift` is the rate error of the node's clock."""
     clock = ClusterClock(DRIFT)
-    real_ms = 0.0
-    for there_ms, back_ms in delays:
-        sent_ms, made_ms = real_ms, real_ms + there_ms
+    real_ms, offset_ms = 0.0, TRUE_MS
+    exchange(clock, 0.0, 0.0, 0.0)
+
+    def ask(there_ms: int, back_ms: int) -> float:
+        """Send a heartbeat and a request, deliver the reply, and return the error of the node's time."""
+        nonlocal real_ms, offset_ms
+        sent_ms = real_ms * (1 + drift)
+        if has_lost_time(offset_ms + real_ms, clock.at(sent_ms)):  # the manager jumps to the heartbeat's time
+            offset_ms = clock.at(sent_ms) - int(real_ms)
+        made_ms = real_ms + there_ms
         real_ms = made_ms + back_ms
-        clock.record_request(sent_ms * (1 + drift))
-        clock.record_reply(int(TRUE_MS + made_ms), real_ms * (1 + drift))
+        clock.record_echo(int(offset_ms + made_ms), sent_ms, real_ms * (1 + drift), 0)
+        error_ms = clock.at(real_ms * (1 + drift)) - (offset_ms + real_ms)
+        real_ms += 1000.0
+        return error_ms
+
+    for there_ms, back_ms in delays:
         # The clock may lag by the reply's delay or lead by the request's delay, and it also drifts.
-        slack_ms = 3 + 3000 + 0.05 * 6000
-        assert TRUE_MS + real_ms - slack_ms <= clock.at(real_ms * (1 + drift)) <= TRUE_MS + real_ms + slack_ms
-        real_ms += 1000.0
-    for _ in range(400):  # finally, fast exchanges
-        real_ms += 1000.0
-        clock.record_request(real_ms * (1 + drift))
-        clock.record_reply(int(TRUE_MS + real_ms), (real_ms + 1) * (1 + drift))
-    assert abs(clock.at((real_ms + 1) * (1 + drift)) - (TRUE_MS + real_ms + 1)) <= 3
-
-
-def test_late_reply_is_not_matched_to_later_request() -> None:
-    """If replies take longer than the request interval, each could be mistaken for the reply to the next request, and
-    cluster time would lag permanently.
-    """
-    clock = ClusterClock(DRIFT)
-    requests: list[float] = []
-    coming: list[tuple[float, int]] = []
-    for tick in range(600):
-        now_ms = tick * 100.0
-        while coming and coming[0][0] <= now_ms:
-            clock.record_reply(coming.pop(0)[1], now_ms)
-        if clock.is_due(now_ms):
-            clock.record_request(now_ms)
-            requests.append(now_ms)
-            delay_ms = 1500.0 if 5000 < now_ms < 40_000 else 0.0
-            coming.append((now_ms + delay_ms, int(TRUE_MS + now_ms)))
-        if tick:
-            assert abs(clock.at(now_ms) - TRUE_MS - now_ms) <= 100, "no more than a step of this test"
-    assert len(requests) > 20
-
-
-def test_initial_offset_from_late_replies_is_corrected_by_first_prompt_reply() -> None:
-    clock = ClusterClock(DRIFT)
-    clock.record_request(0.0)
-    clock.record_reply(0, 10.0)
-    exchange(clock, 1500.0, 100.0, 1510.0)  # both replies answer earlier requests
-    exchange(clock, 1520.0, 120.0, 1530.0)
-    exchange(clock, 2500.0, 2500.0, 2500.0)
-    assert clock.at(2500.0) == TRUE_MS + 2500
-
-
-def test_initial_offset_from_held_replies_is_corrected_by_the_newest_of_them() -> None:
-    clock = ClusterClock(DRIFT)
-    requests_ms = range(0, 4001, 500)
-    for sent_ms in requests_ms:
-        clock.record_request(sent_ms)
-    for made_ms in requests_ms:
-        clock.record_reply(TRUE_MS + made_ms, 4000.0)
-    assert clock.at(4000.0) == TRUE_MS + 4000
-
-
-@pytest.mark.parametrize(("came_ms", "moved_ms"), [(100.0, 20), (20.0 + SETTLING_MS, 0)])
-def test_unrequested_reply_moves_clock_only_within_the_first_exchange_while_settling(came_ms, moved_ms) -> None:
-    clock = ClusterClock(DRIFT)
-    exchange(clock, 0.0, 20.0, 20.0)
-    clock.record_reply(TRUE_MS + 10**9, came_ms)
-    assert clock.at(came_ms) == TRUE_MS + came_ms + moved_ms
-
-
-def test_jump_at_manager_is_limited_after_settling_despite_slow_first_reply() -> None:
-    clock = ClusterClock(DRIFT)
-    exchange(clock, 0.0, 60_000.0, 60_000.0)
-    now_ms = 60_000.0 + SETTLING_MS
-    exchange(clock, now_ms, now_ms, now_ms)
-    exchange(clock, now_ms + 1000, now_ms + 1000, now_ms + 1000, TRUE_MS + 30_000)
-    assert clock.at(now_ms + 1000) == TRUE_MS + now_ms + 1100
-
-
-def test_slow_reply_without_time_delays_next_request() -> None:
-    """A former manager may have received the request too, and its reply could be matched to the next one."""
-    clock = ClusterClock(DRIFT)
-    clock.record_request(0.0)
-    clock.record_reply(0, 400.0)
-    assert not clock.is_due(799.0)
-    assert clock.is_due(800.0)
+        assert abs(ask(there_ms, back_ms)) <= 3 + 3000 + 0.05 * 6000
+    errors_ms = [ask(0, 1) for _ in range(400)]  # finally, fast exchanges
+    assert abs(errors_ms[-1]) <= 3
 
 
 def test_request_is_repeated_after_lost_reply() -> None:
     clock = ClusterClock(DRIFT)
     clock.record_request(0.0)
     assert clock.is_due(SYNC_INTERVAL_MS)
-    clock.record_request(SYNC_INTERVAL_MS)
-    clock.record_reply(TRUE_MS + 50_000, 50_000.0)
-    assert clock.is_due(50_000.0 + LATE_REPLY_MS), "the pause after a slow reply is capped"
 
 
 def test_manager_with_possibly_stale_map_does_not_restart_cluster_time() -> None:
@@ -194,11 +136,10 @@ def test_echo_that_a_newer_one_has_overtaken_is_ignored() -> None:
     assert clock.at(6000.0) == TRUE_MS + 6000
 
 
-def test_slow_echo_makes_a_request_due_soon_despite_an_unrequested_welcome() -> None:
+def test_slow_echo_makes_a_request_due_soon() -> None:
     clock = ClusterClock(DRIFT)
     clock.record_request(0.0)
     assert clock.retry_ms == float("inf")
     clock.record_echo(TRUE_MS, 0.0, 600.0, 0)
     clock.record_request(700.0)
-    clock.record_reply(0, 1600.0)
     assert (clock.at(1600.0), clock.retry_ms) == (0, 700.0 + SYNC_INTERVAL_MS)

@@ -34,8 +34,7 @@ class Node:
         self.scans = Scans(self.state, ProtectedKeys(self.state))
         self.version = 0
         self.pass_time(1000.0)
-        self.state.clock.record_request(self.state.now_ms)
-        self.state.clock.record_reply(NOW_MS, self.state.now_ms)
+        self.state.clock.record_echo(NOW_MS, self.state.now_ms, self.state.now_ms, 0)
 
     @property
     def cluster_ms(self) -> int:
