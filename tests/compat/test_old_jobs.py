@@ -140,8 +140,8 @@ def before_commit(monkeypatch):
 
 
 def test_conversion_keeps_the_jobs_of_all_namespaces_and_can_be_repeated(cluster, kv):
-    with cluster.client(namespace="shop") as shop, cluster.client(namespace="{one}") as one:
-        ids = [(client, put_each_state(client)) for client in (kv, shop, one)]
+    with cluster.client(namespace="shop") as shop, cluster.client(namespace="{one}") as braced:
+        ids = [(client, put_each_state(client)) for client in (kv, shop, braced)]
         assert (convert_cluster(kv), convert_cluster(kv)) == (21, 0)
         for client, named in ids:
             check_each_state(client, named)

@@ -55,7 +55,6 @@ class WalDriver:
         """The segments of each stale copy -> the length of the WAL when the node last had that copy."""
         self._synced_appends = 0
         self.is_closed = False
-        port.allow_suffixes()
         drive.roll(port.segment_header())
         port.on_segments_dropped(drive.segments[0])
         self.synced = len(drive)

@@ -51,7 +51,9 @@ def _missing_node_steps(status: Mapping[str, Any]) -> Iterator[str]:
 
 def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
     health = status["health"]
-    if status["reading"]:
+    if status.get("has_outdated_nodes"):
+        yield "upgrade the nodes whose release is too old, as `zkv admin events` describes"
+    elif status["reading"]:
         yield f"wait until the nodes have replayed their WALs; {_WATCH}"
     elif status.get("diverged"):
         yield _diverged_step(status, status["diverged"])

@@ -55,7 +55,7 @@ class NamespaceCheck:
         except ZkvError as error:
             log.debug("cannot look for jobs in other namespaces: %s", error)
             return
-        if listing is None or listing.error is not None:  # the worker's own queue may be missing from it
+        if listing.error is not None:  # the worker's own queue may be missing from it
             return
         for source in list(self._doubtful):
             namespaces = sorted(_namespaces_with_jobs(listing, source))

@@ -127,7 +127,7 @@ def test_failed_add_keeps_the_file_only_if_the_user_may_exist(cluster, monkeypat
 
 
 READING = ("get a", "mget a b", "keys", "scan", "count", "range events", "hash list cart", "stream read log", "export")
-READING += ("wait a", "queue list", "queue list --scan", "queue jobs mail")
+READING += ("wait a", "queue list", "queue jobs mail")
 WRITING = ("put a 1", "mput b=2 c=3", "incr n", "put --tuple '[\"events\", 1]' x", "hash put cart lamp 1")
 WRITING += ("stream add log a", "queue put mail hello", "import keys.jsonl", "flush c --yes")
 

@@ -31,7 +31,6 @@ class Log:
     def __init__(self, bench, pid):
         self.node = bench.node(pid)
         enable_wal(self.node)
-        self.node.wal.allow_suffixes()
         self.bodies = {0: self.node.wal.segment_header()}
 
     def write(self):

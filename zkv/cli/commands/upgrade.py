@@ -49,7 +49,6 @@ def upgrade(force: bool, timeout_s: float, json_: bool, run_dir: Path | None) ->
     from zkv.runtime.client.admin_link import AdminLink
 
     manager = call_launcher(run_dir, do="status")["status"]["manager"]["endpoint"]
-    resolve_run_dir(run_dir).hide_old_tokens()
     with AdminLink(manager, timeout_s=30.0, secret=launcher_secret(run_dir)) as link:
         rolling = RollingUpgrade(
             resolve_run_dir(run_dir), link, timeout_s=timeout_s, announce=(lambda _: None) if json_ else echo

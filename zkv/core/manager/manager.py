@@ -398,9 +398,11 @@ class Manager:
         diverged = state.diverged.names(roster.awake_ms, settled=True)
         if waiting and diverged:
             waiting = describe_diverged(diverged)
-        if not state.recovery.is_done:
-            waiting = self._releases.describe_outdated(members, roster.awake_ms) or waiting
+        outdated = self._releases.describe_outdated(members, roster.awake_ms)
+        if outdated and not state.recovery.is_done:
+            waiting = outdated
         optional = {
+            "has_outdated_nodes": outdated is not None,
             "leader": self._elected,
             "started_by_hand": self.is_started_by_hand,
             LOCAL_NODES: self._has_local_nodes,

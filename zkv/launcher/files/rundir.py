@@ -115,15 +115,11 @@ class RunDir:
             raise LaunchError(self.describe_failure(error), exit_status=2) from None
         self._kill_leftovers()
         self._clear(logs=True)
-        self.hide_old_tokens()
+        hide_logged_tokens(self.path)
 
     def describe_failure(self, error: OSError) -> str:
         """Return the message for an error that makes the directory unusable."""
         return f"cannot use {self} as the run directory ({error.strerror}): choose another with --run-dir"
-
-    def hide_old_tokens(self) -> None:
-        """Let only the owner read the logs of the web page that have its token."""
-        hide_logged_tokens(self.path)
 
     def _is_usable(self) -> bool:
         """Return whether the directory is empty or a run directory. A backup of one may lack the lock file."""

@@ -32,7 +32,6 @@ class LoggedNode:
         node = Node("a", self.boot, "tcp://a:1", disk=True)
         node.wal.recover(self.appends, 0.0, newest=(self.segment, self.header), **options)
         self.wal, self.storage, self.manager_link = node.wal, node.state.storage, node.manager_link
-        self.wal.allow_suffixes()
         self.roll()
 
     def roll(self):

@@ -202,7 +202,7 @@ class Storage:
         """Do what `apply` does, but log `short`, the short form of `part`, if the WAL allows it (SAFETY 41)."""
         self.apply(part)
         # A value can be spilled only if the WAL holds it in one piece.
-        if self._wal.is_recording and self._wal.takes_suffixes and not self.overflow.was_on:
+        if self._wal.is_recording and not self.overflow.was_on:
             self._wal.replace_last(short)
             self.chains.record(short)
             self._context.counters["suffixes logged"] += 1

@@ -32,8 +32,6 @@ class WalBuffer:
         """Whether this node has a WAL."""
         self.is_recording = exists
         """Whether `add` keeps records. WAL replay turns this off, because its records are in the WAL already."""
-        self.takes_suffixes = False
-        """Whether the format of the WAL allows a `SuffixesPart`."""
         self.records: list[WalRecord] = []
         """Read-only for other classes."""
         self.disk = DiskStatus()

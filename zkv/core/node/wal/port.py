@@ -258,10 +258,6 @@ class WalPort:
 
     # --- appends ------------------------------------------------------------------------------------------------------
 
-    def allow_suffixes(self) -> None:
-        """Record that the WAL has format 3, so that no release that cannot read a `SuffixesPart` opens it."""
-        self.state.wal.takes_suffixes = True
-
     def take_records(self) -> bytes | None:
         """Return the packed WAL records to append before the last step's frames are sent, if any (SAFETY 34)."""
         if not self.state.wal.records:

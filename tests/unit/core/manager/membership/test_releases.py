@@ -180,6 +180,7 @@ def test_manager_that_meets_a_member_that_is_too_old_changes_nothing_while_it_ru
         harness.run(1000)
     assert (harness.disk.map, harness.disk.cluster_version) == (before.map, UNKNOWN)
     assert UPGRADE_STEP in harness.manager.status()["recovery"]
+    assert harness.manager.status()["has_outdated_nodes"]
     assert [event.data["node"] for event in harness.events_of("protocol")] == ["C"]
     harness.sent.clear()
     harness.step([(b"client", wire.encode(wire.HELLO, 0, 99, 0, 0, None))])
