@@ -383,7 +383,7 @@ def test_show_all_names_failed_keys_and_shows_the_rest(as_json: bool) -> None:
         assert done.stdout == "a, 1\nc, 2\n"
 
 
-def test_client_imports_no_heavy_modules() -> None:
+def test_short_command_imports_no_heavy_modules() -> None:
     """Every operation starts a new process, so unnecessary imports make every operation slower."""
     heavy = {
         "rich",
@@ -396,6 +396,6 @@ def test_client_imports_no_heavy_modules() -> None:
         "logging",
         "subprocess",
     }
-    code = "import sys, zkv.cli.client; from zkv.client import Client; print(*sys.modules)"
+    code = "import sys, zkv.cli.client; from zkv.client.sync_client import Client; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
     assert heavy.isdisjoint(loaded)
