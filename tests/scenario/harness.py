@@ -426,7 +426,7 @@ class Bench:
             wire.pack_u16(ask.shards or [shard_of(key, 2) for key in ask.keys]),
             ask.keys,
             ask.values,
-            {**wire.ACK_LEVELS, "idle_poll": wire.WATCH_IDLE_POLL}[ask.ack],
+            wire.ACK_LEVELS[ask.ack],
             None if ask.operands is None else wire.pack_u64(ask.operands),
             None if ask.ttls is None else wire.pack_u64(ask.ttls),
         ]
