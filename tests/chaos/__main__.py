@@ -5,6 +5,7 @@ This module has the options, the progress display and the report. The test itsel
 
 from __future__ import annotations
 
+import math
 import secrets
 import shutil
 import tempfile
@@ -15,9 +16,9 @@ from typing import Any, Final
 
 import click
 
-from zkv.cli.common.options import EXIT_UNAVAILABLE, Command, CommandFailure, FiniteRange, UserPath
+from tests.checkers.stopping import stop_on_signal
+from zkv.cli.common.options import EXIT_UNAVAILABLE, Command, CommandFailure, UserPath
 from zkv.cli.common.output import echo
-from zkv.cli.common.signals import stop_on_signal
 from zkv.cli.common.times import Time
 from zkv.text.render import as_json
 
@@ -44,6 +45,16 @@ kind, key, value, begin_ms, end_ms, outcome and others) are described by `pydoc 
 Exit status: 0 no guarantee was violated; 1 a guarantee was violated, and the report says which one and where the
 records and logs are; 2 usage error; 3 the history could not be written; 130 aborted by Ctrl-C, 143 by SIGTERM.
 """
+
+
+class FiniteRange(click.FloatRange):
+    """A `FloatRange` that also rejects NaN and infinity."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        found = super().convert(value, param, ctx)
+        if not math.isfinite(found):
+            self.fail(f"{value} is not a finite number", param, ctx)
+        return found
 
 
 @click.command(cls=Command, epilog=EPILOG)

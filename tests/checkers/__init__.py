@@ -7,4 +7,5 @@ special_keys       further conditions for counters, logs and keys that expire
 scans_and_watches  the conditions for scans and watches
 serializability    checks transactions
 violations         `Violation`, which a failed check raises, and its kinds
+stopping           ends a run early at a signal, so that its history is still checked
 """

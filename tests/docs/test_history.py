@@ -6,6 +6,7 @@ import pytest
 
 from tests.docs.pages import ROOT
 from zkv import __version__
+from zkv.runtime.wal.segments import FORMAT_LINE
 
 CURRENT = __version__.rpartition(".")[0]
 NUMBER = "|".join(rf"0\.{minor}" for minor in range(1, int(CURRENT.partition(".")[2])))
@@ -30,7 +31,9 @@ def test_guides_and_operating_pages_name_no_earlier_release():
 
 def test_only_the_migrations_name_an_earlier_release():
     files = {*ROOT.glob("zkv/**/*.py"), *ROOT.glob("zkv/**/*.lua")} - set(ROOT.glob("zkv/migrations/**/*.py"))
-    named = {str(file): RELEASE_IN_CODE.findall(file.read_text(encoding="utf-8")) for file in files}
+    # Today's file `format` contains the number of the release that introduced it.
+    texts = {str(file): file.read_text(encoding="utf-8").replace(FORMAT_LINE.strip(), "") for file in files}
+    named = {file: RELEASE_IN_CODE.findall(text) for file, text in texts.items()}
     assert {file: found for file, found in named.items() if found} == {}
 
 

@@ -36,11 +36,11 @@ from tests.scenario.parts import (
     T,
     split_names,
 )
+from tests.simulator.checks.node_invariants import check_node
 from zkv import __version__
 from zkv.core import cluster_version, operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
-from zkv.core.node.invariants import check_node
 from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH

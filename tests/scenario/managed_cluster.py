@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from tests.simulator.checks.node_invariants import check_node
 from tests.simulator.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, SimulatedProcess
 from tests.simulator.unchecked import UncheckedCluster
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.manager.effects import StoredState
-from zkv.core.node.invariants import check_node
 from zkv.core.settings import ClusterSettings
 
 

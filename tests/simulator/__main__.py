@@ -47,6 +47,7 @@ from typing import Final
 
 import click
 
+from tests.checkers.stopping import stop_on_signal
 from tests.simulator.composition import BULK, PARTS
 from tests.simulator.mutations.blind_catalog import MUTATIONS
 from tests.simulator.mutations.search import covering_seeds, search_mutations
@@ -54,7 +55,6 @@ from tests.simulator.required_counters import missing_counters, required_counter
 from tests.simulator.seeds import SeedOutcome, run_seeds, run_with_time_limit
 from tests.simulator.summary import print_summary, summary
 from zkv.cli.common.live import is_terminal, progress
-from zkv.cli.common.signals import stop_on_signal
 from zkv.cli.common.times import Time
 
 MANY_SEEDS: Final = 100

@@ -23,6 +23,7 @@ from tests.simulator.checks.in_step import CheckedClient, CheckedNode
 from tests.simulator.checks.kept_copies import CopyChecker
 from tests.simulator.checks.lease_safety import LeaseChecker
 from tests.simulator.checks.map_changes import MapChecker, is_from_lost_state
+from tests.simulator.checks.node_invariants import check_node
 from tests.simulator.checks.replies import ReplyChecker
 from tests.simulator.checks.write_ledger import WriteLedger
 from tests.simulator.direct import DirectNetwork
@@ -44,7 +45,6 @@ from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.manager.effects import Persist, StoredState, apply_persist
 from zkv.core.namespaces import split
-from zkv.core.node.invariants import check_node
 from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, DirectRoute

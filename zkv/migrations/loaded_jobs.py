@@ -1,7 +1,7 @@
 """Convert the jobs of zkv 0.1 that a load or an import finds in its source (`old_job_format`).
 
-The old keys never reach the cluster. A load that stops early therefore leaves no job without its value, which somebody
-else could convert, and a load needs no rights beyond those for its keys.
+The old keys never reach the cluster. A load that stops early therefore leaves no job without its value, which another
+process could convert, and a load needs no rights beyond those for its keys.
 
 The jobs are added to their queues. A job whose id exists stays as it is, so the load can be repeated.
 """

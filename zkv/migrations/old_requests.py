@@ -2,6 +2,14 @@
 
 A request does not name the release of its client, so an old client is recognised by the form of a request. Its other
 requests mean what they always have, and are served.
+
+Only clients of zkv 0.7 send the following, so the next release can delete what serves them. Such a client may send the
+first two before a WELCOME has told it the features of the cluster, and chooses the verbs for the same reason.
+
+- AWAIT as a request: `WaitHandler`, and the polls of `ItemWaits`.
+- PREPARE without `decided`, and then FINISH at the home: the deletion of a record in `StepExecutor.finish`.
+- The verbs `queue.dead`, `queue.get` and `queue.take`.
+- A scan for the jobs of zkv 0.1: `old_job_scans`, and `Store.old_jobs`.
 """
 
 from __future__ import annotations
@@ -13,18 +21,6 @@ from zkv.core import operations
 from zkv.core.protocol import wire
 from zkv.core.protocol.wire import Malformed
 from zkv.migrations import retired
-
-SENT_ONLY_BY_0_7: Final = {
-    "AWAIT as a request": "`WaitHandler`, and the polls of `ItemWaits`",
-    "PREPARE without `decided`, and then FINISH at the home": "the deletion of a record in `StepExecutor.finish`",
-    "queue.dead": "the verb",
-    "queue.get": "the verb",
-    "queue.take": "the verb",
-    "a scan for the jobs of zkv 0.1": "`old_job_scans`, and `Store.old_jobs`",
-}
-"""Request -> what serves it. The next release can delete that. A client of zkv 0.7 may send the first two before a
-WELCOME has told it the features of the cluster, and chooses most verbs without causes for the same reason.
-"""
 
 _WITH_VERSIONS: Final = 1 << 44
 """Added to SCAN_KEYS by a flush of zkv 0.6. This bit must get no other meaning."""

@@ -6,11 +6,11 @@ from typing import Any, NamedTuple
 from tests.scenario.harness import Bench, S, T
 from tests.scenario.parts import CLUSTER, LOW, STATUS_NAMES
 from tests.scenario.requests.test_fast_path import snapshot
+from tests.simulator.checks.node_invariants import check_node
 from zkv.core import operations
 from zkv.core.keys import INTERNAL_PREFIX, internal_key, pack_tuple
 from zkv.core.namespaces import prefix_of
 from zkv.core.node.entries import is_tombstone
-from zkv.core.node.invariants import check_node
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, ClientRoute, UserRoute, direct_route
 from zkv.core.protocol.messages import Request, Users, encode, packed

@@ -23,6 +23,7 @@ from tests.scenario.memory.every_write import (
 )
 from tests.scenario.parts import STATUS_NAMES
 from tests.scenario.transaction_calls import Runner
+from tests.simulator.checks.node_invariants import check_node
 from tests.simulator.processes import NodeProcess
 from zkv.client.collections.series import execute_series
 from zkv.client.plans import Many, One
@@ -30,7 +31,6 @@ from zkv.client.transactions.commit import Conflict
 from zkv.client.transactions.coordinator import OPTIMISTIC_ATTEMPTS, Coordinator
 from zkv.core import operations
 from zkv.core.namespaces import prefix_of
-from zkv.core.node.invariants import check_node
 from zkv.core.node.memory.memory_limit import RESERVE
 from zkv.core.node.storage.overflow import SPILL_THRESHOLD
 from zkv.core.protocol import wire

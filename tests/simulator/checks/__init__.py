@@ -1,6 +1,7 @@
 """The safety checks of the simulator. A failed check raises `tests.checkers.violations.Violation`.
 
 - `after_step`: finds what changed in a step, and calls the other checks.
+- `node_invariants`: what holds between two steps of a node. The scenarios check this too.
 - `in_step`: subclasses of the cores that check states which do not outlast a step.
 - `committed_state`: committed writes are on all in-sync replicas, and only they are visible.
 - `map_changes`: each durable map is a valid successor of the previous one.

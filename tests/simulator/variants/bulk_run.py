@@ -13,13 +13,13 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from tests.checkers.violations import Violation
+from tests.simulator.checks.node_invariants import check_node
 from tests.simulator.checks.step_work import MeteredNode, lines_counted
 from tests.simulator.cluster import SimCluster
 from tests.simulator.processes import ClientProcess, NodeProcess, SimulatedProcess
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
-from zkv.core.node.invariants import check_node
 from zkv.core.node.storage.store import Store
 from zkv.core.protocol import wire
 from zkv.core.protocol.streams import ZERO_ID, StreamPage

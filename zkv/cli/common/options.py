@@ -24,7 +24,6 @@ All commands use the same exit statuses:
 
 from __future__ import annotations
 
-import math
 import os
 import re
 import sys
@@ -414,16 +413,6 @@ def _expanded(path: str) -> str:
         return expand_home(path)
     except SettingError as error:
         raise click.BadParameter(str(error)) from None
-
-
-class FiniteRange(click.FloatRange):
-    """A `FloatRange` that also rejects NaN and infinity."""
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        found = super().convert(value, param, ctx)
-        if not math.isfinite(found):
-            self.fail(f"{value} is not a finite number", param, ctx)
-        return found
 
 
 class Size(click.ParamType):  # type: ignore[type-arg]  # generic only since click 8.4

@@ -14,7 +14,7 @@ import click
 
 from zkv.cli.common.output import echo
 
-_EXIT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+EXIT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _RESEND_DELAY_S: Final = 0.05
 
 
@@ -57,7 +57,7 @@ def exit_on_signal(remark: Callable[[], str] = str) -> Iterator[None]:
     hook = sys.unraisablehook
     sys.unraisablehook = on_unraisable
     # Signals that are ignored, for example by nohup, stay ignored.
-    handlers = {each: signal.getsignal(each) for each in _EXIT_SIGNALS}
+    handlers = {each: signal.getsignal(each) for each in EXIT_SIGNALS}
     previous = {each: handler for each, handler in handlers.items() if handler is not signal.SIG_IGN}
     try:
         for each in previous:
@@ -77,7 +77,7 @@ def exit_on_signal(remark: Callable[[], str] = str) -> Iterator[None]:
 def _handled_signals() -> list[signal.Signals]:
     """Return the signals that this thread can handle, without those that are ignored."""
     is_main = threading.current_thread() is threading.main_thread()
-    return [each for each in _EXIT_SIGNALS if is_main and signal.getsignal(each) is not signal.SIG_IGN]
+    return [each for each in EXIT_SIGNALS if is_main and signal.getsignal(each) is not signal.SIG_IGN]
 
 
 @contextmanager
@@ -98,26 +98,3 @@ def ignore_signals() -> None:
     """Ignore the signals for the rest of the enclosing `exit_on_signal`."""
     for each in _handled_signals():
         signal.signal(each, signal.SIG_IGN)
-
-
-@contextmanager
-def stop_on_signal(remark: Callable[[], str] = str) -> Iterator[Callable[[], bool]]:
-    """Yield a function that returns True after the first signal, for commands that can stop early with a result.
-
-    A second signal interrupts the block as in `exit_on_signal`.
-    """
-    is_requested = False
-    with exit_on_signal(remark):
-        exit_handlers = {
-            each: signal.getsignal(each) for each in _EXIT_SIGNALS if signal.getsignal(each) is not signal.SIG_IGN
-        }
-
-        def stop(number: int, _: FrameType | None) -> None:
-            nonlocal is_requested
-            is_requested = True
-            for each, handler in exit_handlers.items():
-                signal.signal(each, handler)
-
-        for each in exit_handlers:
-            signal.signal(each, stop)
-        yield lambda: is_requested

@@ -48,7 +48,6 @@ The whole:
 
 - `frames/`: checks each frame that arrives, and passes it to its component.
 - `node`: creates the components, and runs them in `Node.step`.
-- `invariants`: the checks that the simulator runs after every step.
 
 A write passes through these modules in order:
 

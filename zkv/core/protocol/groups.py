@@ -55,7 +55,6 @@ CLAIM_EXPIRED: Final = 1
 CAUSE_IS_STORED: Final = 2
 
 _SUMMARY: Final = Struct("<Q16sIQ??")
-SUMMARY_BYTES: Final = _SUMMARY.size
 _RECORD: Final = Struct("<Q16sqQQIQ")
 _RUN: Final = Struct("<16s16sBcQQQBQ")
 _CONSUMER: Final = Struct("<QQQ")
