@@ -57,7 +57,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.access import Rejections
 from zkv.core.protocol.messages import Policies, Status, Users, Welcome
 from zkv.core.settings import ClusterSettings
-from zkv.core.shardmap import Delta, ShardMap
+from zkv.core.shardmap import DEAD, Delta, Member, ShardMap
 from zkv.core.text import short_version
 from zkv.migrations import release_0_7
 
@@ -263,7 +263,7 @@ class Manager:
         # Only a map that is known to be the newest lists every member.
         knows_members = state.recovery.is_done and is_review_due
         if knows_members:
-            self._releases.advance(state.roster.members)
+            self._releases.advance(self._expected_members())
         is_forming = delta is not None and not delta.base
         if is_forming and self._releases.version == cluster_version.CURRENT:
             state.record_conversion()  # a new cluster has no old data
@@ -290,6 +290,11 @@ class Manager:
             stops=state.stops.take_changed(),
             is_converted=state.take_conversion(),
         )
+
+    def _expected_members(self) -> dict[int, Member]:
+        """Return the members, and the last process of each missing node, which the map lists only for a while."""
+        missing = [departure.member._replace(state=DEAD) for departure in self.state.departures.missing()]
+        return {member.boot: member for member in missing} | self.state.roster.members
 
     def _may_have_outdated_members(self) -> bool:
         """Return whether a running member is too old for this manager, or may still turn out to be."""
@@ -424,7 +429,7 @@ class Manager:
         add_absences((*described["nodes"], *missing), roster.absences.of)
         return {
             **described,
-            **self._releases.status(members),
+            **self._releases.status(self._expected_members()),
             **release_0_7.STATUS,
             "missing_nodes": missing,
             "resets": state.resets,

@@ -97,7 +97,7 @@ class Releases:
     def holding_back(self, members: Mapping[int, Member]) -> list[str]:
         """Return the names of the members that keep the version from rising, because they may not be upgraded yet.
 
-        A dead member counts until a new process has taken its name or the manager has forgotten it. Its next start may
+        A dead member counts until a new process has taken its name or an operator has forgotten it. Its next start may
         run the same release and hold the only copy of a shard, and must then be able to join.
         """
         if self.version == CURRENT:

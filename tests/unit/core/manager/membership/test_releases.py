@@ -15,6 +15,7 @@ from zkv.core import cluster_version
 from zkv.core.cluster_version import CURRENT, PREVIOUS, UNKNOWN, UPGRADE_STEP
 from zkv.core.manager.effects import Persist, Send
 from zkv.core.manager.membership.releases import OUTDATED_SILENCE_MS
+from zkv.core.manager.membership.roster import FORGET_DEAD_MS
 from zkv.core.manager.state.pages import StatePages
 from zkv.core.node.node import Node
 from zkv.core.protocol import wire
@@ -128,6 +129,20 @@ def test_absent_old_node_holds_the_version_back_and_may_return(is_dead):
     harness.run(3000)
     assert harness.disk.cluster_version == PREVIOUS
     assert wire.WELCOME in dict(harness.join("C'", node="C"))
+
+
+def test_missing_old_node_holds_the_version_back_until_the_operator_forgets_it():
+    harness = ManagerHarness(working=True, release=LAST, replicas=2)
+    upgrade(harness, "A")
+    upgrade(harness, "B")
+    harness.heartbeating.discard("C")
+    harness.report_dead("C")
+    harness.run(FORGET_DEAD_MS + 10_000)
+    assert boot_of("C") not in harness.manager.roster.members
+    assert (harness.disk.cluster_version, harness.manager.status()["held_back_by"]) == (PREVIOUS, ["C"])
+    harness.admin("forget", name="C")
+    harness.run(3000)
+    assert harness.disk.cluster_version == CURRENT
 
 
 def test_old_node_is_refused_after_the_version_has_risen_and_the_manager_has_restarted():
