@@ -65,6 +65,14 @@ def code_in(blocks):
     return [(block.kind, block.text) for block in blocks if block.kind != "text" and not block.not_run]
 
 
+def is_recipe(block):
+    """Return whether a block is a whole program that does not run with its page, because it expects a cluster.
+
+    The excerpts of the shop are no programs. tests/docs/test_shop.py runs the shop itself.
+    """
+    return block.kind == "python" and block.not_run not in (None, "part of the shop")
+
+
 def is_todays_example(name):
     """Return whether today's program is the same, and must print the same."""
     file = f"examples/{name}.py"
@@ -77,13 +85,7 @@ SAYS = constant("tests/docs/test_examples.py", "SAYS")
 SETTINGS = constant("tests/docs/test_documentation.py", "SETTINGS")
 BLOCKS = blocks_by_page()
 PAGES = [page for page, blocks in BLOCKS.items() if code_in(blocks) and not is_todays_page(page)]
-RECIPES = [
-    (page, block.line)
-    for page, blocks in BLOCKS.items()
-    for block in blocks
-    if block.kind == "python" and block.not_run
-]
-"""Programs that do not run with their page, because they expect a running cluster."""
+RECIPES = [(page, block.line) for page, blocks in BLOCKS.items() for block in blocks if is_recipe(block)]
 EXAMPLES = [name for name in [*SAYS, test_examples.OF_PYTEST] if not is_todays_example(name)]
 
 

@@ -77,7 +77,7 @@ def package(tmp_path):
     """Yield a copy of the package `zkv`."""
     copy = shutil.copytree(ROOT / "zkv", tmp_path / "zkv", ignore=shutil.ignore_patterns("__pycache__"))
     yield copy
-    shutil.rmtree(tmp_path)
+    shutil.rmtree(copy)
 
 
 def test_example_of_an_operation_passes_the_checks_of_the_simulator(package):
@@ -92,6 +92,7 @@ def test_example_of_an_operation_passes_the_checks_of_the_simulator(package):
     summary = json.loads(output.splitlines()[-1])
     assert summary["violations"] == 0
     assert summary["fired"]["getdel operations requested"] > 0
+    shutil.rmtree(simulator)
 
 
 def test_example_of_a_verb_moves_a_field(package):
