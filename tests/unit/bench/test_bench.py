@@ -214,7 +214,7 @@ def command() -> click.Command:
 def test_help_has_examples_and_exit_status_and_fits_width() -> None:
     result = CliRunner().invoke(command(), ["--help-all"])
     assert result.exit_code == 0
-    assert "  zkv-bench --rate 2000" in result.output.split("Examples:")[1]
+    assert "  zkv bench --rate 2000" in result.output.split("Examples:")[1]
     assert "Exit status: 0" in result.output
     assert all(len(line) <= 116 for line in result.output.splitlines())
 

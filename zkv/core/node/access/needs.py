@@ -126,6 +126,10 @@ def _poll(rights: Rights, request: ClientRequest) -> ClientRequest:
 
 
 def _queue_lists(rights: Rights, request: ClientRequest) -> ClientRequest:
+    """A list of all namespaces is confined to the readable ones. An empty list of another would be a wrong answer."""
+    for prefix in set(request.keys):
+        if prefix:
+            rights.check_namespace(owner_of_prefix(prefix), False)
     return request._replace(keys=[ConfinedPrefix.of(b"", rights.readable)] * len(request.keys))
 
 
