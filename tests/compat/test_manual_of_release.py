@@ -25,7 +25,10 @@ pytestmark = pytest.mark.process
 
 EXAMPLE_PAGES = "*.md", ":!docs/reference/api.md", ":!docs/reference/integrations.md"
 """The generated pages have signatures, and examples that run as docstrings."""
-CORRECTIONS = []
+CORRECTIONS = [
+    # `zkv admin set` printed this setting, which has been removed.
+    ("docs/operating/running.md", "--eviction lru --oldest-client 0.2", "--eviction lru")
+]
 """The file, old text and new text of each intended difference, with its reason. A program that breaks is not one."""
 
 

@@ -91,7 +91,8 @@ def test_node_as_pid_1_exits_on_sigterm_during_replay_and_keeps_wal(local_cluste
     ("health", "short_shards", "status"), [("degraded", 0, 0), ("degraded", 1, 3), ("healing", 0, 3), ("healthy", 0, 0)]
 )
 def test_ready_with_ignore_disks_accepts_only_disk_trouble(monkeypatch, health, short_shards, status):
-    monkeypatch.setattr(AdminLink, "status", lambda _: {"health": health, "short_shards": short_shards, "memory": {}})
+    reply = {"health": health, "short_shards": short_shards, "starting_shards": 0, "stalls": [], "memory": {}}
+    monkeypatch.setattr(AdminLink, "status", lambda _: reply)
     assert run("admin", "ready", "--ignore-disks", "--manager=tcp://127.0.0.1:1").returncode == status
     assert run("admin", "ready", "--manager=tcp://127.0.0.1:1").returncode == (0 if health == "healthy" else 3)
 
