@@ -464,7 +464,7 @@ class NodeConfig:
             "What an acknowledged write survives, given a data directory. process: a crash of all processes (a power "
             "failure can lose the last second); disk: a simultaneous power failure of all machines."
         ),
-        "process",
+        "disk",
         choices=("process", "disk"),
         env="ZKV_NODE_DURABILITY",
     )
