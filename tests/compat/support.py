@@ -12,6 +12,8 @@ from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
 
+from tests.support.servers import permissions
+
 FIXTURES = Path(__file__).resolve().parent / "fixtures"
 WAIT_S = 60
 
@@ -90,7 +92,7 @@ def parse_json(text):
 def server(name, *arguments, stderr=subprocess.DEVNULL):
     """Run `zkv-manager` or `zkv-node` during the block, and yield its endpoint."""
     reading, writing = os.pipe()
-    line = command_line(name, *arguments, "--ready-fd", writing)
+    line = command_line(name, *arguments, *permissions(name, arguments), "--ready-fd", writing)
     with open(reading) as ready, subprocess.Popen(line, pass_fds=[writing], stderr=stderr) as process:
         os.close(writing)
         try:

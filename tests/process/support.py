@@ -21,6 +21,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from tests.support.processes import child_environment
+from tests.support.servers import permitted
 from zkv import LocalCluster
 
 # Every descendant of the test process inherits this variable, even one that has been orphaned. It does not start with
@@ -143,8 +144,11 @@ def sleeper() -> Iterator[subprocess.Popen[bytes]]:
 
 
 def command(name: str, *arguments: str) -> list[str]:
-    """Return the command line of `zkv-NAME`. It works even if the scripts are not installed."""
-    return [sys.executable, "-P", "-m", f"zkv.cli.{name}", *arguments]
+    """Return the command line of `zkv-NAME`. It works even if the scripts are not installed.
+
+    A node or manager gets the flags with which it runs without a secret or a data directory, if it is given none.
+    """
+    return permitted([sys.executable, "-P", "-m", f"zkv.cli.{name}", *arguments])
 
 
 def environment(**extra: str) -> dict[str, str]:

@@ -25,6 +25,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
+from tests.support.servers import permitted
 from zkv.launcher import processes
 from zkv.launcher.ports import HOST
 
@@ -103,7 +104,7 @@ class Children(Closing):
         """Start a program. `stdin`: whether its standard input is a pipe that the caller can write to."""
         with self._log(name).open("ab") as log:
             process = subprocess.Popen(
-                command,
+                permitted(command),
                 stdin=subprocess.PIPE if stdin else subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

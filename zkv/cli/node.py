@@ -20,20 +20,24 @@ from zkv.cli.common.options import (
     setting_options,
 )
 from zkv.cli.common.output import echo
+from zkv.cli.common.required_secret import require_secret
 from zkv.cli.common.server_command import ServerCommand
 from zkv.cli.common.unused_settings import log_unused_settings
 from zkv.core.settings import NodeConfig
+from zkv.errors import SettingError
+from zkv.migrations.launchers import current_node_arguments
 
 BRIEF = """\
 Run one storage node, which joins the cluster of a manager.
 
-  zkv node --name server1 --data-dir data1
+  zkv node --name server1 --data-dir data1 --secret cluster.secret
 
 Common options:
   --name NAME           Name of the node, unique in the cluster.  [required]
   --manager ENDPOINT    The manager, as HOST:PORT.  [default: the local one]
-  --data-dir DIR        Store the data here. Without it, an exit loses the data.
-  --secret FILE         The cluster's secret; needed beyond loopback.
+  --data-dir DIR        Store the data here.
+  --in-memory           Keep the data in memory only; an exit loses it.
+  --secret FILE         The cluster's secret; needed unless --insecure.
   --bind ENDPOINT       Where to listen.  [default: a free port]
   --advertise ENDPOINT  Where others connect, if that differs from --bind.
   --zone ZONE           Failure domain of the node, such as a rack.
@@ -43,27 +47,41 @@ Common options:
 EPILOG = """\
 Examples:
 
-  zkv node --name server1
+  zkv node --name server1 --data-dir data1 --secret cluster.secret
       Join the manager at tcp://127.0.0.1:5550, and listen on a free port.
-  zkv node --name server2 --manager tcp://10.0.0.1:5550 --secret cluster.secret --zone rack2
+  zkv node --name server2 --data-dir data2 --manager tcp://10.0.0.1:5550 --secret cluster.secret --zone rack2
       Join from another machine, and listen on the address from which it reaches the manager. The replicas of a
       shard are placed in different zones.
   zkv node --name server2 --manager tcp://10.0.0.1:5550 --bind tcp://0.0.0.0:5560 --advertise tcp://10.0.0.2:7000
-      Run in a container whose port 5560 is published as port 7000 of its host (with ZKV_SECRET_FILE set).
-  zkv node --name server3 --memory-limit 4GiB
-      Override the cluster's memory limit for this node.
+      Run in a container whose port 5560 is published as port 7000 of its host (with ZKV_SECRET_FILE and
+      ZKV_NODE_DATA_DIR set).
+  zkv node --name server3 --in-memory --memory-limit 4GiB
+      Keep nothing on disk, and override the cluster's memory limit for this node.
 
-By default, a node keeps its data in memory only and starts empty, as a new member. With --data-dir it also writes
-a write-ahead log (WAL), from which it recovers the data at its next start.
+With --data-dir, a node writes a write-ahead log (WAL), from which it recovers the data at its next start. With
+--in-memory, it starts empty each time, as a new member. A node that has a data directory, or listens beyond loopback,
+needs the cluster's secret or --insecure.
 
 Exit status: 0 after SIGTERM, SIGINT or a drain; 2 if a setting is invalid or the port is in use; 3 if the manager
 refuses the node, for example because its name is in use; 77 if the secret is missing or wrong.
 """
 
 
-@click.command(cls=ServerCommand, brief=BRIEF, epilog=EPILOG, context_settings=CONTEXT)
+class _NodeCommand(ServerCommand):
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        return super().parse_args(ctx, current_node_arguments(args))
+
+
+@click.command(cls=_NodeCommand, brief=BRIEF, epilog=EPILOG, context_settings=CONTEXT)
 @setting_options(NodeConfig, skip=("manager",))
 @click.option("--manager", metavar="ENDPOINT", envvar="ZKV_MANAGER", show_envvar=True, help=MANAGER_HELP)
+@click.option(
+    "--in-memory",
+    is_flag=True,
+    envvar="ZKV_NODE_IN_MEMORY",
+    show_envvar=True,
+    help="Keep the data in memory only, instead of in --data-dir. It is lost when the process exits.",
+)
 @click.version_option(__version__, prog_name="zkv-node")
 def main(**options: Any) -> None:
     """Run one storage node."""
@@ -74,6 +92,7 @@ def main(**options: Any) -> None:
     if options["secret"] is None and location.secret:
         options["secret"] = os.path.expanduser(location.secret)
     config = NodeConfig(**select_settings(NodeConfig, options))
+    _check_storage(config, in_memory=options["in_memory"])
 
     with quick_imports():
         from zkv.runtime.node.server import run  # imported late: --help and usage errors need not load ZeroMQ
@@ -82,6 +101,18 @@ def main(**options: Any) -> None:
 
     log_unused_settings(others_level=logging.INFO)
     run(config)
+
+
+def _check_storage(config: NodeConfig, *, in_memory: bool) -> None:
+    """Raise SettingError unless the user has chosen one place for the data, and has a secret for stored data."""
+    if config.data_dir and in_memory:
+        raise SettingError(f"data_dir ({config.data_dir}) cannot be combined with in_memory: give only one of them")
+    if config.data_dir:
+        require_secret(config)
+    elif not in_memory:
+        raise SettingError(
+            "the node has no place for its data: give --data-dir DIR, or --in-memory for data that an exit may lose"
+        )
 
 
 if __name__ == "__main__":

@@ -5,8 +5,11 @@ A launcher keeps running its own release during a rolling upgrade, and starts th
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from typing import Final, TypeVar
+
+from zkv.runtime.parent_process import LOG_FILE_ENV
 
 T = TypeVar("T")
 
@@ -18,10 +21,36 @@ _REMOVED_SETTING: Final = "oldest_client"
 _REMOVED_FLAG: Final = "--oldest-client"
 
 
+def _former_launcher_omits(arguments: Sequence[str], *flags: str) -> bool:
+    """Return whether a launcher has started this process with none of `flags`, one of which today's always passes.
+
+    Only launchers set the variable, and a process removes it when it starts its log.
+    """
+    given = {argument.partition("=")[0] for argument in arguments}
+    return LOG_FILE_ENV in os.environ and given.isdisjoint(flags)
+
+
+def _with_implied_insecure(arguments: Sequence[str]) -> list[str]:
+    """Add `--insecure`, which a launcher of zkv 0.7 does not pass to a cluster on loopback that has no secret."""
+    if _former_launcher_omits(arguments, "--secret", "--insecure"):
+        return [*arguments, "--insecure"]
+    return list(arguments)
+
+
+def current_node_arguments(arguments: Sequence[str]) -> list[str]:
+    """Return the arguments of `zkv node` with the choices that a launcher of zkv 0.7 implies."""
+    if _former_launcher_omits(arguments, "--data-dir", "--in-memory"):
+        return [*arguments, "--in-memory"]
+    return _with_implied_insecure(arguments)
+
+
 def current_manager_arguments(arguments: Sequence[str]) -> list[str]:
-    """Return the arguments of `zkv manager` without the removed setting, as a flag or in the value of `--keep`."""
+    """Return the arguments of `zkv manager` with the choices that a launcher of zkv 0.7 implies.
+
+    They lack the removed setting, as a flag and in the value of `--keep`.
+    """
     current: list[str] = []
-    remaining = iter(arguments)
+    remaining = iter(_with_implied_insecure(arguments))
     for argument in remaining:
         if argument == _REMOVED_FLAG:
             next(remaining, None)

@@ -12,6 +12,7 @@ import pytest
 
 from tests.process.support import STEADY, WAIT_S, as_flags, environment, eventually
 from tests.support.processes import free_ports
+from tests.support.servers import permissions
 
 pytestmark = pytest.mark.process
 
@@ -98,6 +99,7 @@ class Pod:
     @contextmanager
     def server(self, name, *flags):
         log = self.volumes.parent / f"{name}.log"
+        flags += tuple(permissions(name, flags))
         with log.open("w") as output, self.start("-m", "zkv", name, *flags, stdout=output, stderr=output) as process:
             try:
                 yield

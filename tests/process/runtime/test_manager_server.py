@@ -18,6 +18,7 @@ import pytest
 import zmq
 
 from tests.process.support import BRIEFLY_STEADY, STEADY, WAIT_S, eventually, run, succeed, with_growing_timeout
+from tests.support.servers import permitted
 from tests.support.wording import check_wording
 from zkv import Client, LocalCluster, __version__
 from zkv.core.protocol import wire
@@ -41,7 +42,7 @@ def start() -> Iterator[Start]:
 
         def start(*arguments: str) -> tuple[subprocess.Popen[str], str]:
             reader, writer = os.pipe()
-            command = [sys.executable, "-m", "zkv.cli.manager", *arguments, "--ready-fd", str(writer)]
+            command = permitted([sys.executable, "-m", "zkv.cli.manager", *arguments, "--ready-fd", str(writer)])
             process = subprocess.Popen(command, pass_fds=[writer], stderr=subprocess.PIPE, text=True)
             stack.callback(_kill, process)
             os.close(writer)

@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from tests.process.support import WAIT_S, environment, eventually, run
+from tests.support.servers import permissions
 from zkv.core.derived_timers import handover_ms
 from zkv.core.settings import ClusterSettings
 from zkv.runtime.client.admin_link import AdminLink
@@ -50,7 +51,7 @@ def run_terminated(stage, module, *arguments):
 
 
 def run_terminated_node(stage, *arguments):
-    return run_terminated(stage, "node", "--manager=tcp://127.0.0.1:1", *arguments)
+    return run_terminated(stage, "node", "--manager=tcp://127.0.0.1:1", *arguments, *permissions("node", arguments))
 
 
 @pytest.mark.parametrize(
@@ -111,7 +112,8 @@ def test_drained_node_exits_with_0_if_sigterm_arrives_during_its_exit(steady_clu
     program += "from zkv.cli.node import main\nmain()"
     with steady_cluster(nodes=1, replicas=1, shards=2) as cluster:
         manager = f"--manager={cluster.manager}"
-        with subprocess.Popen([sys.executable, "-P", "-c", program, "--name=two", manager], env=environment()) as node:
+        flags = "--name=two", "--in-memory", manager
+        with subprocess.Popen([sys.executable, "-P", "-c", program, *flags], env=environment()) as node:
             try:
                 eventually(lambda: run("admin", "ready", "two", manager).returncode == 0, "the node has joined")
                 assert run("admin", "prepare-stop", "two", manager).returncode == 0

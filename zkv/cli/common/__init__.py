@@ -10,6 +10,7 @@ load_text          what a load would do or has done, as text and JSON
 launcher_context   the run directory and requests to the launcher, for `zkv launch`
 output             terminal-safe printing
 server_command     --log-level and --log-format, for the commands that run a server
+required_secret    the refusal of a node or manager that would keep data without a secret
 listener           the listening socket of `zkv web` and `zkv gateway`
 unused_settings    warnings about flags and variables that a server ignores
 service_links      the variables that Kubernetes and Docker set for a service named zkv

@@ -38,6 +38,7 @@ KNOWN: Final = GENERAL.union(
     ),
     _variables("AUTOSCALE AUTOSCALE_COOLDOWN AUTOSCALE_HOLD BIND DATA_DIR DURABILITY PORT WEIGHTS ZONES"),
     _variables("BACKUP_DIR BACKUP_EVERY BACKUP_KEEP LOG_FORMAT LOG_LEVEL PRINT_LOGS READ SECRET TIMEOUT"),
+    _variables("NODE_IN_MEMORY"),
     _variables("GATEWAY_BIND GATEWAY_HOLD GATEWAY_NAMESPACE GATEWAY_ORDER GATEWAY_TLS_CERT GATEWAY_TLS_KEY"),
 )
 """The variables of all programs. They are listed here because importing every command would slow down each start."""

@@ -29,9 +29,9 @@ with ExitStack() as stack:
         stack.callback(process.kill)
 
     start("zkv.cli.manager", "--in-memory", "--nodes=2", "--replicas=2", "--shards=4", f"--bind=tcp://{address}:5550")
-    start("zkv.cli.node", "--name=found", f"--manager=tcp://{name}:5550")
+    start("zkv.cli.node", "--name=found", "--in-memory", f"--manager=tcp://{name}:5550")
     places = [f"--bind=tcp://{address}:5560", f"--advertise=tcp://{name}:5560"]
-    start("zkv.cli.node", "--name=named", f"--manager=tcp://{name}:5550", *places)
+    start("zkv.cli.node", "--name=named", "--in-memory", f"--manager=tcp://{name}:5550", *places)
     with AdminLink(f"zkv://{name}:5550", 30) as link:
         *_, status = poll_until_settled(link, list, healthy=True)
         assert len(link.timings(status)) == 2

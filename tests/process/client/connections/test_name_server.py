@@ -18,6 +18,10 @@ from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.client.admin_waits import poll_until_settled
 
 def start(module, *flags, **options):
+    if module == "node" and "--data-dir=data" not in flags:
+        flags += ("--in-memory",)
+    else:
+        flags += ("--insecure",)
     return subprocess.Popen(python_command(f"zkv.cli.{module}", *flags), **options)
 
 def manager(address, *flags):

@@ -1,0 +1,63 @@
+"""A node or manager refuses to start without a place for its data, or without a secret for stored data."""
+
+import pytest
+from click.testing import CliRunner
+
+from zkv.cli import manager, node
+from zkv.migrations.launchers import current_manager_arguments, current_node_arguments
+from zkv.runtime.parent_process import LOG_FILE_ENV
+
+NODE = "--name=a", "--manager=tcp://127.0.0.1:1"
+
+
+@pytest.fixture(autouse=True)
+def started(monkeypatch, tmp_path):
+    """The settings of the servers that would have started."""
+    configs = []
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("zkv.runtime.node.server.run", configs.append)
+    monkeypatch.setattr("zkv.runtime.manager.server.run", configs.append)
+    monkeypatch.setattr("zkv.runtime.logs.process.start_logging", lambda options: None)
+    return configs
+
+
+@pytest.mark.parametrize(
+    ("server", "flags", "advice"),
+    [
+        (node, NODE, "--data-dir DIR, or --in-memory"),
+        (node, (*NODE, "--data-dir="), "--data-dir DIR, or --in-memory"),
+        (node, (*NODE, "--data-dir=data", "--in-memory", "--insecure"), "only one of them"),
+        (node, (*NODE, "--data-dir=data"), "zkv admin secret new"),
+        (manager, ("--state-dir=state",), "zkv admin secret new"),
+        (manager, ("--state=etcd://127.0.0.1:1/shop",), "zkv admin secret new"),
+    ],
+)
+def test_server_refuses_an_unsafe_start_and_names_the_way_forward(started, server, flags, advice):
+    result = CliRunner().invoke(server.main, flags)
+    assert (result.exit_code, started) == (2, [])
+    assert advice in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("server", "flags", "variables"),
+    [
+        (node, (*NODE, "--in-memory"), {}),
+        (node, NODE, {"ZKV_NODE_IN_MEMORY": "1"}),
+        (node, (*NODE, "--data-dir=data", "--secret=file"), {}),
+        (node, (*NODE, "--data-dir=data"), {"ZKV_INSECURE": "1"}),
+        (manager, ("--in-memory",), {}),
+        (manager, ("--state-dir=state", "--insecure"), {}),
+        (manager, ("--state-dir=state",), {"ZKV_SECRET_FILE": "file"}),
+    ],
+)
+def test_server_starts_once_the_user_has_chosen(started, server, flags, variables):
+    result = CliRunner(env=variables).invoke(server.main, flags)
+    assert (result.exit_code, len(started)) == (0, 1), result.stderr
+
+
+def test_former_launcher_implies_the_choices_that_it_does_not_pass(monkeypatch):
+    monkeypatch.setenv(LOG_FILE_ENV, "server1.log")
+    assert current_node_arguments(["--name", "a"]) == ["--name", "a", "--in-memory"]
+    assert current_node_arguments(["--data-dir", "a"]) == ["--data-dir", "a", "--insecure"]
+    assert current_node_arguments(["--data-dir", "a", "--secret", "b"]) == ["--data-dir", "a", "--secret", "b"]
+    assert current_manager_arguments(["--state-dir", "a"]) == ["--state-dir", "a", "--insecure"]
