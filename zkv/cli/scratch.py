@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 EPILOG: Final = """\
 The options of `zkv start`, such as --nodes and --gateway-hold, also apply here. The exceptions are --run-dir,
 --data-dir, --restore, --on, --detach and --print-logs. The cluster uses free ports, and keeps its data below TMPDIR.
+It has no secret unless you give --secure, and does not wait for the disk. With --no-start, `zkv start` has its usual
+defaults instead.
 
 Without COMMAND, a bash opens in a new directory, which is deleted with all its files when the shell ends. The shell's
 background jobs end with it. It does not read your start-up files, because they may name your own cluster. COMMAND runs
@@ -105,7 +107,7 @@ def main(ctx: click.Context, no_start: bool, command: tuple[str, ...]) -> None:
     """
     from zkv.cli.commands.scratch_shell import scratch_environment
     from zkv.cli.common.signals import exit_on_signal
-    from zkv.launcher.scratch import scratch_directory
+    from zkv.launcher.scratch import SCRATCH_ENV, scratch_directory
 
     start_arguments = ctx.meta[_START_ARGUMENTS]
     for name, reason in _REFUSED.items():
@@ -122,6 +124,7 @@ def main(ctx: click.Context, no_start: bool, command: tuple[str, ...]) -> None:
         environment = scratch_environment(directory.run_dir.path)
         status: dict[str, Any] = {}
         if not no_start:
+            environment[SCRATCH_ENV] = str(directory.run_dir.path)
             status = _start_cluster(directory, start_arguments, environment)
         _redirect_redis_clients(environment, status)
         if command:

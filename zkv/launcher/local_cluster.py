@@ -118,9 +118,11 @@ class LocalCluster:
         `data_dir` stores the data, so that another `LocalCluster` can resume from it; without it the data is in memory
         only. If it already holds data, every option that is not given keeps its previous value, and False turns off
         `respawn`, `autoscale`, `shard_map`, `web`, `gateway` and `backup_dir`. With a `data_dir`, `durability` says
-        what an acknowledged write survives: a crash of all processes ("process", the default) or a power failure
-        ("disk"). `restore` confirms that `data_dir` is a copy or backup that this cluster should use. `fresh` deletes
-        the data in it. With other `nodes` or `replicas` than before, the start waits until the data has moved, and
+        what an acknowledged write survives: a power failure ("disk", the default at each start) or only a crash of all
+        processes ("process"). `restore` confirms that `data_dir` is a copy or backup that this cluster should use.
+        `fresh` deletes the data in it.
+
+        With other `nodes` or `replicas` than before, the start waits until the data has moved, and
         drains surplus nodes. If that cannot be completed, the cluster runs, and a RuntimeWarning gives the reason.
         Other `shards` than before are refused, unless `reshard` allows the change (docs/operating/resharding.md).
         If `replicas` was never given, it rises with `nodes` up to its default. If a disk is too full for writes, the
@@ -130,7 +132,10 @@ class LocalCluster:
         or as text such as `"15m"`, and defaults to an hour. `backup_keep` is their number, and defaults to 24.
 
         `secure` encrypts all connections and admits only peers that have the cluster's secret
-        (docs/operating/security.md). A secret is generated unless `secret` names a file. `web` serves a live page at
+        (docs/operating/security.md). It is on by default if there is a `data_dir`, unless ZKV_INSECURE=1 is set. A
+        secret is generated unless `secret` names a file.
+
+        `web` serves a live page at
         `dashboard`; `allow_changes` lets the page edit keys, and `allow_faults` lets it inject faults
         (docs/operating/monitoring.md). `gateway` serves Redis clients at `gateway_url` (docs/guide/gateway.md).
         `gateway_namespace` implies `gateway`, and names the namespace of its database 0, which defaults to `"redis"`. A
@@ -199,6 +204,8 @@ class LocalCluster:
                 run_dir=str(self._run_dir.path),
                 data_dir=data_path,
                 default_port=0,
+                is_temporary=data_path is None,
+                insecure=_is_insecure_by_variable(),
                 bound_to_parent=True,
                 ephemeral=self._temporary,
                 start_timeout_s=start_timeout_s,
@@ -550,6 +557,11 @@ class LocalCluster:
         if not self._finalizer.alive:
             raise LaunchError("this cluster has been closed")
         return call(self._run_dir, request, timeout_s=timeout_s)
+
+
+def _is_insecure_by_variable() -> bool:
+    """Return whether ZKV_INSECURE is set to one of the values that the commands take as true."""
+    return os.environ.get("ZKV_INSECURE", "").strip().lower() in ("1", "true", "t", "yes", "y", "on")
 
 
 def _stop_cluster(

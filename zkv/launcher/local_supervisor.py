@@ -129,8 +129,8 @@ class LocalSupervisor(Supervisor):
         if self.spec.no_direct:
             command.append("--no-direct")
         command += port_flags(self.spec.ports, *OF_NODES)
-        if self.spec.data_dir is not None:
-            command += ["--data-dir", str(Path(self.spec.data_dir, name)), "--durability", self.spec.durability]
+        node_dir = None if self.spec.data_dir is None else str(Path(self.spec.data_dir, name))
+        command += self.spec.storage_flags(node_dir)
         try:
             channel, environment = self.partitions.register_node(name, boot_id)
         except OSError as error:
@@ -167,7 +167,7 @@ class LocalSupervisor(Supervisor):
     def _security_flags(self) -> list[str]:
         if self.spec.secure:
             return ["--secret", self.spec.secret_file]
-        return ["--insecure"] if self.spec.is_exposed else []
+        return ["--insecure"]
 
     def _managers(self) -> Sequence[Process]:
         return [] if self._manager is None else [self._manager]

@@ -24,6 +24,8 @@ from zkv.launcher.processes import child_environment, python_command
 from zkv.runtime.client.discovery import CLUSTER_FILE
 from zkv.runtime.system import signal_process
 
+SCRATCH_ENV: Final = "_ZKV_SCRATCH_RUN_DIR"
+"""Names the run directory of the cluster that `zkv scratch` has started, so that a restart keeps it temporary."""
 _STOP_TIMEOUT_S: Final = 10.0
 """How long a cluster may take to stop before it is killed. Its data is deleted in either case."""
 
@@ -39,6 +41,11 @@ class ScratchDirectory(NamedTuple):
     def run_dir(self) -> RunDir:
         """The run directory of the scratch cluster."""
         return RunDir(self.path / "run")
+
+
+def is_scratch_cluster(run_dir: RunDir, data_dir: str | None) -> bool:
+    """Return whether a start with these directories runs the cluster of `zkv scratch`, whose data will be deleted."""
+    return os.environ.get(SCRATCH_ENV) == str(run_dir.path) and data_dir in (None, str(run_dir.data))
 
 
 @contextmanager

@@ -138,7 +138,7 @@ class ClusterSpec:
     bind: str = ""
     """The IP address on which all processes listen; "" for loopback. It is stored, but not inherited."""
     insecure: bool = False
-    """Whether `bind` may expose a cluster that has no secret. It is not stored."""
+    """Whether `bind` may expose a cluster without a secret, and services without TLS. It is not stored."""
     settings: dict[str, int | float | str] = field(default_factory=dict)
     """Other cluster settings that differ from their defaults, by name, such as `lease_ms` or `shards`."""
     given_settings: tuple[str, ...] = ()
@@ -157,12 +157,14 @@ class ClusterSpec:
     """Absolute path of the operator's placement file, which `nodes` and `replicas` must agree with."""
     data_dir: str | None = None
     """Absolute path of the data directory (`zkv.launcher.files.datadir`); None to discard the data at the stop."""
-    durability: str = "process"
-    """The durability mode of all nodes, if there is a data directory."""
+    durability: str = "disk"
+    """The durability mode of all nodes, if there is a data directory. It is stored, but not inherited."""
     secure: bool = False
     """Whether connections are encrypted and require a secret."""
     secret: str = ""
     """Absolute path of the secret file; "" to let the launcher generate one."""
+    has_default_secret: bool = False
+    """Whether the cluster is `secure` although the user has not asked for that (`zkv.launcher.files.security`)."""
     ports: FixedPorts = field(default_factory=dict)
     """The other ports that are fixed (`zkv.launcher.fixed_ports`). None of them is 0 or empty."""
     no_direct: bool = False
@@ -211,11 +213,8 @@ class ClusterSpec:
         if not 0 <= self.port <= 65535:
             raise SettingError(f"port must be from 0 (any free one) to 65535, not {self.port}")
         check_ports({"port": self.port, **self.ports})
-        if self.is_exposed and not self.secure and not self.insecure:
-            raise SettingError(
-                f"refusing to listen on {self.bind} without a secret, because any peer could read and delete all data: "
-                "add --secure or --secret FILE, or pass --insecure (ZKV_INSECURE=1) if you trust the network"
-            )
+        if self.is_exposed and not self.insecure:
+            self._check_exposure()
         if not isinstance(self.gateway, bool):
             raise SettingError(f"gateway must be True or False, not {self.gateway!r}")
         if self.gateway_namespace is not None:
@@ -228,8 +227,6 @@ class ClusterSpec:
         for weight in self.weights:
             NodeConfig(name="server1", weight=weight)  # raises SettingError for an invalid weight
         NodeConfig(name="server1", durability=self.durability)
-        if self.data_dir is None and self.durability == "disk":
-            raise SettingError("durability disk needs a directory for the data: give data_dir")
         if self.data_dir == self.run_dir:
             raise SettingError(f"data_dir and run_dir are both {self.run_dir}: use two different directories")
         if self.restore and (self.fresh or self.data_dir is None):
@@ -255,6 +252,24 @@ class ClusterSpec:
                 raise SettingError(f"autoscale must be a pair such as (3, 7), not {self.autoscale!r}")
             self._check_autoscale(self.autoscale)
 
+    def _check_exposure(self) -> None:
+        if not self.secure:
+            raise SettingError(
+                f"refusing to listen on {self.bind} without a secret, because any peer could read and delete all data: "
+                "add --secure or --secret FILE, or pass --insecure (ZKV_INSECURE=1) if you trust the network"
+            )
+        trusting = "If you trust the network, pass both --secure and --insecure"
+        if self.gateway:
+            raise SettingError(
+                f"refusing to serve Redis clients on {self.bind}, because their passwords would cross the network in "
+                f"clear text: start with --no-gateway, and run `zkv gateway` with --tls-cert. {trusting}"
+            )
+        if self.web is not None:
+            raise SettingError(
+                f"refusing to serve the web page on {self.bind}, because its token would cross the network in clear "
+                f"text: start with --no-web, run `zkv web` on loopback, and reach it with `ssh -L`. {trusting}"
+            )
+
     def _check_autoscale(self, bounds: Autoscale) -> None:
         if not self.resumes and not bounds.low <= self.nodes <= bounds.high:
             raise SettingError(f"nodes must be within `autoscale` {bounds.low}:{bounds.high}, not {self.nodes}")
@@ -277,6 +292,12 @@ class ClusterSpec:
         if not self.secure:
             return ""
         return self.secret or str(Path(self.data_dir or self.run_dir, "secret"))
+
+    def storage_flags(self, node_dir: str | None) -> list[str]:
+        """Return the flags of `zkv node` that say where it keeps its data. `node_dir` is None for memory only."""
+        if node_dir is None:
+            return ["--in-memory"]
+        return ["--data-dir", node_dir, "--durability", self.durability]
 
     def weight(self, index: int) -> float:
         """Return the weight of the node with this zero-based index."""

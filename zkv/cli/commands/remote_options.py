@@ -57,13 +57,10 @@ def check_options(given: Mapping[str, Any]) -> None:
             raise click.UsageError(f"--{name} requires --on {'slurm' if name in _SLURM_FLAGS else 'ssh:FILE or slurm'}")
 
 
-def build_remote(
-    given: Mapping[str, Any], data_dir: str | None, durability: str | None, previous: Remote | None
-) -> Remote:
+def build_remote(given: Mapping[str, Any], data_dir: str | None, durability: str, previous: Remote | None) -> Remote:
     """Return the remote settings that the options describe. Raises SettingError.
 
-    `durability` is None unless it was given explicitly. `previous` has the settings of the cluster whose data this
-    start reuses, if any.
+    `previous` has the settings of the cluster whose data this start reuses, if any.
     """
     from zkv.launcher.remote.data_locations import HOME
     from zkv.runtime.manager.stores.etcd import Etcd
@@ -76,13 +73,23 @@ def build_remote(
     if state:
         Etcd(state)
     default_directory = HOME if is_ssh else ""
-    directory = previous.directory if previous else default_directory
+    directory = default_directory
+    if previous is not None and previous.directory:
+        directory = previous.directory
     if data_dir is not None:
         directory = data_dir if data_dir.startswith("~") else os.path.abspath(data_dir)
     if durability == "none":
         directory = ""
-    elif durability and not directory:
-        raise SettingError(f"--durability {durability} needs --data-dir, a directory that all machines share")
+    elif not directory:
+        raise SettingError(
+            "the cluster has no place for its data: give --data-dir, a directory that all machines share, or "
+            "--durability none for data that is lost when the cluster stops"
+        )
+    if previous is not None and directory and not previous.directory:
+        raise SettingError(
+            "the previous cluster keeps its data in memory, and may still be running: give --durability none to "
+            "reattach to it, or start empty with --fresh"
+        )
     if previous is not None and (directory, state) != (previous.directory, previous.state):
         raise SettingError(
             f"the previous cluster kept its data in {previous.directory or 'memory'} and its manager state in "

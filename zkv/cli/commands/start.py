@@ -47,11 +47,11 @@ Common options:
   --detach             Run in the background, until `zkv stop`.
   --fresh              Delete the stored data and start empty.
   --port PORT          The manager's port; 0 picks a free one.  [default: 5550]
-  --bind ADDRESS       Listen beyond loopback; needs --secure or --insecure.
+  --bind ADDRESS       Listen beyond loopback, for other machines.
   --run-dir DIR        Directory for data and logs.  [default: ~/.zkv/default]
   --memory-limit SIZE  Memory for the entries of each node, such as 512MiB.
   --backup-dir DIR     Write regular backups into this directory.
-  --secure             Authenticate and encrypt all connections.
+  --insecure           Run without a secret, open to all who can connect.
   --web                Also serve a live page and metrics.
   --gateway-hold [always|auto|never]  Also serve Redis clients; prefer always.
   --on WHERE           Run on other machines: ssh:FILE, slurm or allocation.
@@ -82,8 +82,12 @@ have joined and every shard is served. While nodes replay their WAL, the progres
 of some shards is missing, the cluster serves the others, and --detach exits with status 3.
 
 Data is stored in the run directory, and the next start recovers it after `zkv stop` or a crash. Options that
-are not given keep their values from the last start on this data. Use --fresh to start empty, and --restore to start
-from a copy or backup. With another number of --shards, the start first copies all data into a new cluster.
+are not given keep their values from the last start on this data, except for those that weaken the cluster, such as
+--insecure and --durability. Use --fresh to start empty, and --restore to start from a copy or backup. With another
+number of --shards, the start first copies all data into a new cluster.
+
+The cluster has a secret, which authenticates and encrypts all connections. Your own commands and programs on this
+machine find it by themselves.
 
 A manager that crashes is restarted with the same port and state. When a node crashes, the other nodes take over its
 shards and re-replicate them; with --respawn, a new node replaces it under the same name. A node that was drained or
@@ -99,8 +103,7 @@ Examples:
   zkv start --gateway-hold always                                   also serve Redis clients
   zkv start --backup-dir backups --backup-every 1h                  keep the last 24 hourly backups
   zkv start --restore --run-dir copy --port 0                       start from a copy of a run directory
-  zkv start --secure                                                keep out other users of this machine
-  zkv start --bind 0.0.0.0 --secure                                 serve other machines and containers
+  zkv start --bind 0.0.0.0                                          serve other machines and containers
   zkv start --on-loss reset --loss-grace 5                          recreate lost shards, for a cache
   zkv start --memory-limit 256MiB --eviction lru                    evict keys at the memory limit
   zkv start --memory-limit 256MiB --overflow disk                   spill values to disk at the memory limit
@@ -145,15 +148,17 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
     envvar="ZKV_BIND",
     show_envvar=True,
     help="The IP address on which the manager, the nodes, the gateway and the web page listen; 0.0.0.0 for all, or :: "
-    "with IPv6. It needs a secret or --insecure. Not kept for the next start.  [default: loopback]",
+    "with IPv6. The gateway and the page need --insecure beyond loopback. Not kept for the next start.  "
+    "[default: loopback]",
 )
 @click.option(
     "--insecure",
     is_flag=True,
     envvar="ZKV_INSECURE",
     show_envvar=True,
-    help="Allow --bind without a secret. Anyone who can connect can then read and delete all data. Not kept for the "
-    "next start.",
+    help="Run without a secret, so that anyone who can connect can read and delete all data. With --secure or "
+    "--secret, keep the secret, and allow passwords and tokens in clear text beyond loopback. Not kept for the next "
+    "start.",
 )
 @click.option(
     "--port",
@@ -250,27 +255,27 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
     show_envvar=True,
     help=(
         "Directory for persistent data.  [default: as at the last start, or data in the run directory; over ssh, "
-        "~/.zkv/clusters on each host; on Slurm, none]"
+        "~/.zkv/clusters on each host; on Slurm, required]"
     ),
 )
 @click.option(
     "--durability",
-    type=click.Choice(("process", "disk", "none")),
-    default="process",
+    type=click.Choice(("disk", "process", "none")),
+    default="disk",
     show_default=True,
     envvar="ZKV_DURABILITY",
     show_envvar=True,
     help=(
-        "What acknowledged writes survive. process: process crashes; a power failure can lose the last second. "
-        "disk: a power failure of all machines at once. none: data is kept in memory only."
+        "What acknowledged writes survive. disk: a power failure of all machines at once. process: process crashes; "
+        "a power failure can lose the last second. none: data is kept in memory only. Not kept for the next start."
     ),
 )
 @click.option(
     "--secure/--no-secure",
     default=None,
     help=(
-        "Generate a secret, and use it to authenticate and encrypt all connections.  "
-        "[default: as at the last start on this data directory, or no]"
+        "Have a secret even with --insecure or in zkv scratch, at this start and the later ones. --no-secure undoes "
+        "that, and runs this start without a secret."
     ),
 )
 @click.option(
@@ -370,6 +375,7 @@ def start(
     from zkv.launcher.files import switch
     from zkv.launcher.files.last_start import LastStart, data_dir_to_resume, read_last_start, was_last_used
     from zkv.launcher.files.spec_builder import build_spec
+    from zkv.launcher.scratch import is_scratch_cluster
 
     for line in describe_unknown_variables():
         echo(f"Warning: {line}", err=True)
@@ -413,8 +419,7 @@ def start(
         if bind:
             raise click.UsageError("--bind (ZKV_BIND) cannot be used with --on, which chooses each machine's address")
         kept = str(directory.path / ("ssh" if on.startswith("ssh:") else "slurm"))
-        given_durability = durability if was_given(context, "durability") else None
-        remote, size, fresh = _resolve_remote(settings, kept, data_dir, given_durability, fresh=fresh)
+        remote, size, fresh = _resolve_remote(settings, kept, data_dir, durability, fresh=fresh)
         nodes = size if nodes is None else nodes
         secure = True
         respawn = True
@@ -456,6 +461,7 @@ def start(
         last_security=last.security(),
         remote=remote,
         memory_settings=partial(memory_limit_for, settings["mem"]) if settings["mem"] else None,
+        is_temporary=not on and is_scratch_cluster(directory, kept),
         no_direct=no_direct,
         bind=parse_bind(bind),
         insecure=insecure,
@@ -526,7 +532,7 @@ def _run_and_print_logs(spec: ClusterSpec, ready: Callable[[dict[str, Any]], Non
 
 
 def _resolve_remote(
-    given: dict[str, Any], kept: str, data_dir: str | None, durability: str | None, *, fresh: bool
+    given: dict[str, Any], kept: str, data_dir: str | None, durability: str, *, fresh: bool
 ) -> tuple[Remote, int | None, bool]:
     """Return the remote settings, the number of machines (None to keep the last), and whether to start empty."""
     from zkv.launcher.files.datadir import LOCATIONS_FILE, SPEC_FILE, previous_cluster

@@ -48,7 +48,9 @@ SECURE_MARKER: Final = ".zkv-closed"
 
 
 STORED_FIELDS: Final = ("replicas", "settings", "durability", "zones", "weights", "secure", "secret")
-"""Fields of the spec that keep their values unless the next start sets them."""
+"""The fields of the spec that every plan has."""
+_INHERITED: Final = ("nodes", "replicas", "settings", "zones", "weights")
+"""The fields that keep their values unless the next start sets them. See also `zkv.launcher.files.security`."""
 _OPTIONS: Final = ("port", "manager_restart", "respawn", "autoscale", "shard_map", "web")
 """Further stored fields, which the next start inherits by the rules of `zkv.launcher.files.resume`."""
 _GATEWAY_OPTIONS: Final = ("gateway", "gateway_port")
@@ -92,8 +94,7 @@ def previous_cluster(data_dir: str) -> dict[str, Any] | None:
             name: tuple(stored[name]) if isinstance(stored[name], list) else stored[name] for name in STORED_FIELDS
         }
         found |= {name: NodeTraits(*traits) for name, traits in stored["members"].items()}  # even if lost on disk
-        if stored.get("resizing"):
-            previous["resizing"] = True
+        previous |= {name: True for name in ("resizing", "has_default_secret") if stored.get(name)}
         if "wanted_replicas" in stored:
             previous["wanted_replicas"] = int(stored["wanted_replicas"])
         if "options" in stored:
@@ -153,26 +154,11 @@ def _relocated(file: str, stored: Mapping[str, Any], data_dir: Path) -> str:
     return file
 
 
-def security_of(previous: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Return the fields that are inherited even if the data is not used, so that no start disables encryption."""
-    return {name: value for name, value in (previous or {}).items() if name in ("secure", "secret")}
-
-
 def merge_spec_fields(previous: Mapping[str, Any] | None, settings: Mapping[str, Any], **given: Any) -> dict[str, Any]:
     """Return fields for a spec. A field that is missing or None in `given` gets its `previous` value or its default."""
     defaults = ClusterSettings()
-    inherited = {name: value for name, value in (previous or {}).items() if name in (*STORED_FIELDS, "nodes")}
+    inherited = {name: value for name, value in (previous or {}).items() if name in _INHERITED}
     fields = {"nodes": defaults.nodes} | inherited | {name: value for name, value in given.items() if value is not None}
-    if not isinstance(given.get("secure"), bool | None):
-        raise SettingError("secure must be True or False: to name a secret file, use secret=")
-    if given.get("secret") and given.get("secure") is False:
-        raise SettingError("a secret was given, but encryption was turned off: omit one of the two options")
-    if given.get("secret"):
-        from zkv.runtime.transport.secret import checked_secret
-
-        fields |= {"secure": True, "secret": checked_secret(given["secret"], of_member=True)}
-    elif not fields.get("secure"):
-        fields["secret"] = ""
     if given.get("replicas") is None:
         fields |= _derive_replicas(previous or {}, fields["nodes"], may_rise=given.get("nodes") is not None)
     return fields | {"settings": {**inherited.get("settings", {}), **settings}}
@@ -222,6 +208,8 @@ def spec_files(
     }
     if resizing:
         content["resizing"] = True
+    if spec.has_default_secret:
+        content["has_default_secret"] = True
     if spec.wanted_replicas:
         content["wanted_replicas"] = spec.wanted_replicas
     files = {Path(spec.data_dir, SPEC_FILE): Content(json.dumps(content).encode())}
@@ -375,6 +363,5 @@ __all__ = [
     "previous_cluster",
     "run_dir_of",
     "spec_files",
-    "security_of",
     "shards_of",
 ]

@@ -29,10 +29,8 @@ def ineffective_options(given: Options, spec: ClusterSpec, *, has_data_dir: bool
     if given.ports.get("web_port") and spec.web is None:
         yield "--web-port has no effect without --web"
     inherits_secret = spec.secure and not given.secure and not given.secret
-    if spec.insecure and not spec.is_exposed:
-        yield "--insecure has no effect without --bind"
-    elif spec.insecure and inherits_secret:
-        yield "--insecure has no effect, because the secret of the last start is kept: --no-secure turns it off"
+    if spec.insecure and inherits_secret:
+        yield "--insecure does not remove the secret that an earlier start asked for: --no-secure turns it off"
     if spec.autoscale is None:
         for name in given.autoscale_times or ():
             yield f"--autoscale-{name.removesuffix('_s')} has no effect without --autoscale"

@@ -16,9 +16,10 @@ from typing import Any, Final, NamedTuple
 
 from zkv.errors import SettingError
 from zkv.launcher.files.data_check import dangling_link, has_node_data
-from zkv.launcher.files.datadir import previous_cluster, run_dir_of, security_of
+from zkv.launcher.files.datadir import previous_cluster, run_dir_of
 from zkv.launcher.files.disk_writer import Content
 from zkv.launcher.files.rundir import RunDir
+from zkv.launcher.files.security import security_of
 from zkv.launcher.spec import ClusterSpec
 from zkv.migrations.run_directories import current_last_start
 from zkv.runtime.files.format_version import check_version
@@ -35,7 +36,7 @@ class LastStart(NamedTuple):
     """Whether the last cluster had no data directory. Such a cluster leaves `data_dir` as it was."""
     secure: bool = False
     secret: str = ""
-    """These two fields of the spec are repeated here, because `data_dir` may become unavailable."""
+    """These two fields repeat a secret that the user asked for, because `data_dir` may become unavailable."""
     used_default: bool = False
     """Whether the last cluster that stored data did so in `data/`."""
 
@@ -70,7 +71,7 @@ def read_last_start(run_dir: RunDir) -> LastStart:
 
 def record_of_start(spec: ClusterSpec, run_dir: RunDir) -> Content:
     """Return the record that replaces the current one once the cluster of this spec serves."""
-    last = LastStart(secure=spec.secure, secret=spec.secret)
+    last = LastStart(secure=spec.secure and not spec.has_default_secret, secret=spec.secret)
     if spec.data_dir is None:
         last = last._replace(in_memory=True)
         with suppress(SettingError):

@@ -8,9 +8,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from zkv.core.settings import RESET_WARNING, ClusterSettings
+from zkv.errors import SettingError
 from zkv.launcher.files import switch
-from zkv.launcher.files.datadir import merge_spec_fields, previous_cluster, security_of, shards_of
+from zkv.launcher.files.datadir import merge_spec_fields, previous_cluster, shards_of
 from zkv.launcher.files.resume import Options, resume
+from zkv.launcher.files.security import choose_security, security_of
 from zkv.launcher.spec import MANAGER, ClusterSpec, Remote
 
 
@@ -43,6 +45,8 @@ def build_spec(
     last_security: Mapping[str, Any] | None = None,
     remote: Remote | None = None,
     memory_settings: Callable[[int], Mapping[str, int]] | None = None,
+    is_temporary: bool = False,
+    insecure: bool = False,
     **launcher_fields: Any,
 ) -> BuiltSpec:
     """Return the spec for these options. Those that are not given keep the values of the last start on `data_dir`.
@@ -50,11 +54,15 @@ def build_spec(
     A cluster without a `data_dir` inherits only the encryption of the cluster in `unused_data_dir`. A cluster that
     starts empty prefers `last_security`, that of the cluster which it replaces, if that has encryption on.
 
+    A cluster has a secret and syncs each write, unless it `is_temporary`. `insecure` waives that default secret.
+
     `memory_settings` derives the memory limit from `history_bytes`, and is called only if the options have no limit.
     `launcher_fields` are the fields of the spec that are never inherited, such as `start_timeout_s`.
 
     Raises SettingError for invalid or conflicting options.
     """
+    if data_dir is None and options.durability == "disk":
+        raise SettingError("durability disk needs a directory for the data: give data_dir")
     directory = data_dir or unused_data_dir
     if directory is not None:
         switch.recover(Path(directory))
@@ -70,15 +78,14 @@ def build_spec(
 
     # The data directory of a remote cluster has no manager's state, in which `resume` would look for a placement.
     resumed = resume(options, previous, None if remote else data_dir, default_port, is_remote=remote is not None)
-    security = last_security if last_security and last_security.get("secure") else security_of(stored)
+    inherited = security_of(previous) if previous else last_security or security_of(stored)
+    security = choose_security(options, inherited, needs_secret=not is_temporary and not insecure)
+    usual_durability = "process" if is_temporary else "disk"
     stored_fields = merge_spec_fields(
-        previous or security,
+        previous,
         settings,
         nodes=resumed.nodes,
         replicas=resumed.replicas,
-        durability=options.durability,
-        secure=options.secure,
-        secret=options.secret,
         zones=tuple(options.zones) or None,
         weights=tuple(options.weights) or None,
     )
@@ -90,6 +97,9 @@ def build_spec(
         fresh=options.fresh,
         restore=options.restore,
         resizes=previous is not None and _resizes(options, stored_fields, previous),
+        durability=usual_durability if options.durability is None else options.durability,
+        insecure=insecure,
+        **security,
         **stored_fields,
         **resumed.fields,
         **launcher_fields,

@@ -263,13 +263,8 @@ class RemoteSupervisor(Supervisor):
         if self.spec.no_direct:
             arguments.append("--no-direct")
         arguments += port_flags(self.spec.ports, *OF_NODES)
-        if self._remote.directory:
-            arguments += [
-                "--data-dir",
-                f"{self._locations.directory}/{name}/data",
-                "--durability",
-                self.spec.durability,
-            ]
+        node_dir = f"{self._locations.directory}/{name}/data" if self._remote.directory else None
+        arguments += self.spec.storage_flags(node_dir)
         self.call_later(0, self._reconcile)
         return RemoteProcess(name, machine, arguments)
 

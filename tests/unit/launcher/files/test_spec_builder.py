@@ -130,8 +130,11 @@ def test_shard_map_gives_the_same_spec(tmp_path):
     assert (spec.nodes, spec.replicas) == (2, 2)
 
 
-def test_cluster_in_memory_gives_the_same_spec(tmp_path):
-    assert spec_of_command(tmp_path, "--durability none") == spec_of_local_cluster(tmp_path, data_dir=None)
+def test_cluster_in_memory_gives_the_same_spec_but_has_a_secret_unless_it_is_temporary(tmp_path):
+    temporary = spec_of_local_cluster(tmp_path, data_dir=None)
+    assert not temporary.secure
+    expected = replace(temporary, secure=True, has_default_secret=True, durability="disk")
+    assert spec_of_command(tmp_path, "--durability none") == expected
 
 
 def test_start_without_options_resumes_the_stored_spec(tmp_path):
@@ -286,6 +289,36 @@ def test_replicas_of_a_plan_without_wanted_replicas_count_as_given(tmp_path):
     del plan["wanted_replicas"]
     (tmp_path / "data/plan.json").write_text(json.dumps(plan))
     assert [store_start(tmp_path, flags).replicas for flags in ("", "--nodes 3")] == [1, 1]
+
+
+@pytest.mark.parametrize(
+    "starts",
+    [
+        {"": ("disk", True), "--insecure": ("disk", False), "--nodes 5": ("disk", True)},
+        {"--durability process --insecure": ("process", False), "": ("disk", True)},
+        {"--no-secure": ("disk", False), "": ("disk", True)},
+        {"--secure": ("disk", True), "": ("disk", True), "--insecure": ("disk", True), "--no-secure": ("disk", False)},
+        {"": ("disk", True), "--fresh --insecure": ("disk", False), "--fresh": ("disk", True)},
+    ],
+    ids=", ".join,
+)
+def test_weaker_durability_and_security_last_for_one_start(tmp_path, starts):
+    specs = {flags: store_start(tmp_path, flags) for flags in starts}
+    assert {flags: (spec.durability, spec.secure) for flags, spec in specs.items()} == starts
+
+
+@pytest.mark.parametrize(("value", "is_secure"), [("1", False), ("true", False), ("0", True), ("", True)])
+def test_variable_waives_the_default_secret(tmp_path, monkeypatch, value, is_secure):
+    monkeypatch.setenv("ZKV_INSECURE", value)
+    assert spec_of_command(tmp_path, "").secure == spec_of_local_cluster(tmp_path).secure == is_secure
+
+
+@pytest.mark.parametrize("service", ["--gateway", "--web"])
+def test_service_without_tls_is_refused_beyond_loopback_unless_it_is_permitted(tmp_path, monkeypatch, service):
+    monkeypatch.setattr("zkv.launcher.spec.check_web_installed", lambda: None)
+    assert run_start(tmp_path, f"--bind 0.0.0.0 {service}").exit_code == 2
+    assert spec_of_command(tmp_path, f"--bind 0.0.0.0 {service} --secure --insecure").secure
+    assert spec_of_command(tmp_path, service).secure
 
 
 @pytest.mark.parametrize(("settings", "kept"), [({}, ["--eviction lru"]), ({"eviction": "lru"}, [])])
