@@ -195,6 +195,15 @@ def rss_bytes() -> int:
     return int(pages.split()[1]) * os.sysconf("SC_PAGE_SIZE") if pages else 0
 
 
+def anonymous_bytes(pid: int) -> int:
+    """Return the resident memory of a process that no file backs, or 0 if it is unknown."""
+    pages = _read_proc(f"{pid}/statm")
+    if not pages:
+        return 0
+    _, resident, shared, *_ = map(int, pages.split())
+    return (resident - shared) * os.sysconf("SC_PAGE_SIZE")
+
+
 def available_bytes() -> int:
     """Return the available memory of the machine, or 0 if it is unknown."""
     lines = (_read_proc("meminfo") or "").splitlines()
@@ -356,11 +365,16 @@ def all_pids() -> list[int]:
     return [int(entry.name) for entry in Path("/proc").glob("[0-9]*")]
 
 
+def arguments_of(pid: int) -> list[str]:
+    """Return the command line of a process. It is one empty word if that is unknown. Needs /proc."""
+    return (_read_proc(f"{pid}/cmdline") or "").split("\0")
+
+
 def arguments_in(pid: int, directory: Path) -> list[str]:
     """Return the command line of a process if its working directory is `directory`, else an empty list. Needs /proc."""
     with suppress(OSError):
         if directory.samefile(f"/proc/{pid}/cwd"):
-            return (_read_proc(f"{pid}/cmdline") or "").split("\0")
+            return arguments_of(pid)
     return []
 
 

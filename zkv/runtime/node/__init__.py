@@ -17,6 +17,7 @@ Modules:
     stall_log         logs the node's stalls, and reports a disk that blocks its event loop
     load_meter        measures utilization and memory for the heartbeats
     resident_memory   keeps the resident memory close to the size of the data
+    container_share   lowers the memory limit to what the cgroups allow
     allocator         returns free memory to the operating system
     cgroup            reads the memory limits of control groups
     gc_tuning         keeps the garbage collector from traversing the stored entries

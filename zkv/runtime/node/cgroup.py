@@ -20,11 +20,13 @@ class _Files(NamedTuple):
     limit: str
     usage: str
     cache: tuple[str, ...]
-    """The lines of memory.stat that count the page cache, which the kernel reclaims before it kills a process."""
+    """The lines of memory.stat that count the caches, which the kernel reclaims before it kills a process."""
 
 
 _V1: Final = _Files("memory.limit_in_bytes", "memory.usage_in_bytes", ("total_inactive_file", "total_active_file"))
-_V2: Final = _Files("memory.max", "memory.current", ("inactive_file", "active_file"))
+_V2: Final = _Files("memory.max", "memory.current", ("inactive_file", "active_file", "slab_reclaimable"))
+_V1_KERNEL_USAGE: Final = "memory.kmem.usage_in_bytes"
+"""This is mostly the cache of directory entries, which cgroup v1 does not show separately."""
 
 
 class Cgroup:
@@ -42,6 +44,14 @@ class Cgroup:
         free = (max(0, limit - _used_bytes(directory, files)) for limit, directory, files in self._limited())
         return min(free, default=None)
 
+    def pids(self) -> list[int]:
+        """Return the processes that are in the same cgroup as this one, if that is subject to a limit."""
+        for _, _, limited_files in self._limited():
+            own = next(directory for directory, files in self._levels if files == limited_files)
+            numbers = map(_number, _read(own / "cgroup.procs").splitlines())
+            return [pid for pid in numbers if pid]  # a process of another pid namespace is shown as 0
+        return []
+
     def _limited(self) -> Iterator[tuple[int, Path, _Files]]:
         for directory, files in self._levels:
             limit = _number(_read(directory / files.limit))
@@ -52,6 +62,8 @@ class Cgroup:
 def _used_bytes(directory: Path, files: _Files) -> int:
     lines = (line.partition(" ") for line in _read(directory / "memory.stat").splitlines())
     cache = sum(_number(value) or 0 for name, _, value in lines if name in files.cache)
+    if files is _V1:
+        cache += _number(_read(directory / _V1_KERNEL_USAGE)) or 0
     return max(0, (_number(_read(directory / files.usage)) or 0) - cache)
 
 

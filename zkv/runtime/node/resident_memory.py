@@ -67,7 +67,14 @@ class Reclaimer:
     core.
     """
 
-    def __init__(self, resident: Callable[[], int] = rss_bytes, clock: Callable[[], float] = now_ms) -> None:
+    def __init__(
+        self,
+        resident: Callable[[], int] = rss_bytes,
+        clock: Callable[[], float] = now_ms,
+        update_ceiling: Callable[[MemoryPort, float], None] | None = None,
+    ) -> None:
+        """Each step first calls `update_ceiling` (see `ContainerShare`), also while the node replays its WAL."""
+        self._update_ceiling = update_ceiling
         self._resident = resident
         self._clock = clock
         self._pools = Pools()
@@ -95,6 +102,8 @@ class Reclaimer:
 
     def step(self, heap: MemoryPort, time_ms: float) -> None:
         """Start a pass if one is needed, and continue the pass that is in progress."""
+        if self._update_ceiling is not None:
+            self._update_ceiling(heap, time_ms)
         if self._pass is None:
             if time_ms < self._check_ms or not self._base_bytes:
                 return

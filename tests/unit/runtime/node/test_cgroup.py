@@ -1,13 +1,14 @@
 """Memory limits of cgroups, read from files in a temporary directory."""
 
 import logging
-from types import SimpleNamespace
 
 import pytest
 
-from zkv.runtime.node import load_meter
+from zkv.runtime.interpreter import python_command
+from zkv.runtime.node import container_share, load_meter
 from zkv.runtime.node.cgroup import Cgroup
-from zkv.runtime.node.resident_memory import MIB, WARN_MS, CgroupWarning, largest_limit_bytes, overhead_bytes
+from zkv.runtime.node.container_share import UNLIMITED_MEASURE_MS, ContainerShare
+from zkv.runtime.node.resident_memory import MIB, largest_limit_bytes, overhead_bytes
 
 V1, V2 = "cgroup cgroup rw,cpu,memory", "cgroup2 cgroup2 rw"
 
@@ -79,17 +80,73 @@ def test_free_bytes_in_cgroup_is_lower_of_machine_and_cgroup(tmp_path, monkeypat
     assert load_meter.free_bytes(cgroup_of(tmp_path, "0::/", V2, {"memory.max": limit, "memory.current": used})) == free
 
 
+def test_caches_of_the_kernel_count_as_free(tmp_path):
+    v1 = {"memory.limit_in_bytes": 1000, "memory.usage_in_bytes": 700, "memory.kmem.usage_in_bytes": 300}
+    assert cgroup_of(tmp_path, "4:memory:/", V1, v1).free_bytes() == 600
+    v2 = {"memory.max": 1000, "memory.current": 700, "memory.stat": "slab_reclaimable 300\nslab_unreclaimable 50"}
+    assert cgroup_of(tmp_path, "0::/", V2, v2).free_bytes() == 600
+
+
+class Heap:
+    history_bytes = 16 * MIB
+    chosen_limit_bytes = 0
+    is_configured = True
+
+    def set_ceiling(self, ceiling_bytes, *, backfill_bytes):
+        self.ceiling_bytes = ceiling_bytes
+        self.backfill_bytes = backfill_bytes
+
+
 @pytest.mark.parametrize(
-    ("limit_mib", "allowed", "warnings"),
-    [(200, 320 * MIB, 0), (200, 319 * MIB, 1), (0, 320 * MIB, 1), (0, "max", 0), (200, "max", 0), (1, MIB, 1)],
+    ("allowed_mib", "used_mib", "pids", "ceiling_mib", "backfill_mib"),
+    [
+        pytest.param(320, 30, "", 200, 266, id="alone"),
+        pytest.param(440, 150, "0\n3", 200, 266, id="beside 120 MiB of other processes"),
+        pytest.param(1080, 210, "1\n2\n3", 200, 846, id="one of three nodes"),
+        pytest.param(100, 90, "", 1, 0, id="too small"),
+    ],
 )
-def test_warning_when_node_can_outgrow_cgroup_is_logged_once(tmp_path, caplog, limit_mib, allowed, warnings):
-    warning = CgroupWarning(cgroup_of(tmp_path, "0::/", V2, {"memory.max": allowed}))
-    state = SimpleNamespace(limit_bytes=limit_mib * MIB, history_bytes=16 * MIB, is_configured=True)
-    for check in range(3):
-        warning.check(state, check * WARN_MS)
-    assert [record.levelno for record in caplog.records] == [logging.WARNING] * warnings
-    assert state.limit_bytes == limit_mib * MIB
+def test_nodes_divide_what_other_processes_leave(
+    tmp_path, monkeypatch, allowed_mib, used_mib, pids, ceiling_mib, backfill_mib
+):
+    monkeypatch.setattr(container_share, "is_node", lambda pid: pid in (1, 2))
+    monkeypatch.setattr(container_share, "anonymous_bytes", lambda pid: 30 * MIB)
+    files = {"memory.max": allowed_mib * MIB, "memory.current": used_mib * MIB, "unit/cgroup.procs": pids}
+    heap = Heap()
+    ContainerShare(cgroup_of(tmp_path, "0::/unit", V2, files)).update(heap, 0)
+    assert (heap.ceiling_bytes, heap.backfill_bytes) == (ceiling_mib * MIB, backfill_mib * MIB)
+
+
+def test_ceiling_follows_the_cgroup_but_ignores_small_changes(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(container_share, "anonymous_bytes", lambda pid: 0)
+    share = ContainerShare(cgroup_of(tmp_path, "0::/", V2, {"memory.max": "max"}))
+    heap = Heap()
+    heap.chosen_limit_bytes = 300 * MIB
+    ceilings = []
+    for step, allowed in enumerate(["max", 320 * MIB, 321 * MIB, 560 * MIB, "max"]):
+        (tmp_path / "cgroup fs" / "memory.max").write_text(str(allowed))
+        share.update(heap, step * UNLIMITED_MEASURE_MS)
+        ceilings.append(heap.ceiling_bytes / MIB)
+    assert ceilings == [0, 200, 200, 400, 0]
+    assert heap.backfill_bytes is None
+    assert [record.levelno for record in caplog.records] == [logging.WARNING]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        (python_command("zkv.cli.node", "--name", "server1"), True),
+        (["/opt/bin/python3", "/opt/bin/zkv-node"], True),
+        (["python", "/usr/local/bin/zkv", "node"], True),
+        (["python", "-m", "zkv", "node"], True),
+        (python_command("zkv.cli.manager"), False),
+        (["timeout", "5", "zkv", "node"], False),
+        ([""], False),
+    ],
+)
+def test_nodes_are_recognised_however_they_were_started(monkeypatch, arguments, expected):
+    monkeypatch.setattr(container_share, "arguments_of", lambda pid: arguments)
+    assert container_share.is_node(1) is expected
 
 
 def test_largest_limit_with_its_overhead_fits_exactly():

@@ -107,13 +107,20 @@ class Policies:
     # --- eviction on a full node --------------------------------------------------------------------------------------
 
     @property
-    def evicts(self) -> bool:
+    def has_policy(self) -> bool:
         """Whether any keys have an eviction policy other than `none`."""
         return bool(self._evicting) or self.state.settings.eviction != "none"
 
     @property
+    def evicts(self) -> bool:
+        """Whether this node evicts when it is full. A quota evicts regardless of that."""
+        return self.has_policy and not self.state.storage.has_only_ceiling
+
+    @property
     def has_victims(self) -> bool:
         """Whether evicting may free more memory."""
+        if self.state.storage.has_only_ceiling:
+            return False
         return self._general.has_victims or any(evictor.has_victims for evictor in self._evicting)
 
     @property
@@ -127,6 +134,8 @@ class Policies:
 
     def can_free(self, size: float, kept: Set[Key]) -> bool:
         """Return whether the eviction of keys other than `kept` may free so much memory."""
+        if self.state.storage.has_only_ceiling:
+            return size <= 0
         for evictor in (self._general, *self._evicting):
             size -= evictor.evictable_bytes(size, kept, is_for_quota=False)
         return size <= 0

@@ -100,12 +100,27 @@ class Storage:
         self.update_limit()
 
     def update_limit(self) -> None:
-        """Apply the memory limit of the cluster settings, unless this node has a limit of its own."""
-        settings = self._context.settings
-        own_bytes = self.own_limit_bytes
-        self.limit_bytes = settings.memory_limit_bytes if own_bytes is None else own_bytes
-        may_spill = settings.overflow == "disk" and self._wal.exists
+        """Apply `final_limit_bytes`. Values overflow to disk only under a limit that was chosen."""
+        self.limit_bytes = self.final_limit_bytes
+        may_spill = self._context.settings.overflow == "disk" and self._wal.exists and self.chosen_limit_bytes > 0
         self.overflow.set_limit(self.limit_bytes if may_spill else 0)
+
+    @property
+    def chosen_limit_bytes(self) -> int:
+        """This node's own memory limit, or else that of the cluster settings. 0 means none."""
+        own_bytes = self.own_limit_bytes
+        return self._context.settings.memory_limit_bytes if own_bytes is None else own_bytes
+
+    @property
+    def final_limit_bytes(self) -> int:
+        """The chosen limit or the container's ceiling, whichever is lower. A cache approaches it gradually."""
+        limits = (self.chosen_limit_bytes, self._context.ceiling_bytes)
+        return min((limit for limit in limits if limit), default=0)
+
+    @property
+    def has_only_ceiling(self) -> bool:
+        """Whether the limit comes from the container alone. Nobody has chosen it, so it evicts nothing."""
+        return self._context.ceiling_bytes > 0 and not self.chosen_limit_bytes
 
     @property
     def used_bytes(self) -> int:
