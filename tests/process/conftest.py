@@ -32,6 +32,7 @@ def nothing_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
     temporary.mkdir()
     monkeypatch.setenv("TMPDIR", str(temporary))
     monkeypatch.setattr(tempfile, "tempdir", str(temporary))
+    (tmp_path / "home").mkdir()  # managers record their secrets only in a home that exists
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     listeners, shared = own_listeners(), marked_processes()  # a fixture of a wider scope may have started some
     yield

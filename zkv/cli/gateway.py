@@ -37,8 +37,9 @@ Examples:
   zkv gateway --manager tcp://m1:5550 --bind 0.0.0.0:6379 --tls-cert cert.pem --tls-key key.pem
 
 If the cluster has a secret, the password of a client is the secret of a zkv user, as `zkv admin secret text`
-prints it. The gateway needs no secret of its own. To listen on an address other than loopback, the gateway needs
-TLS and a cluster with a secret, or else --insecure. Lua scripts need the extra `gateway`.
+prints it, or the shared one from `zkv admin secret client -`. The gateway needs no secret of its own. To listen on
+an address other than loopback, the gateway needs TLS and a cluster with a secret, or else --insecure. Lua scripts
+need the extra `gateway`.
 
 Exit status: 0 after SIGTERM or SIGINT; 2 if a setting is invalid or the port is in use; 3 if it listens beyond
 loopback and cannot reach the cluster within 30 seconds of its start.
@@ -106,7 +107,13 @@ loopback and cannot reach the cluster within 30 seconds of its start.
     show_envvar=True,
     help="The certificate's private key, unless it is in the same file.",
 )
-@click.option("--insecure", is_flag=True, help="Allow listening beyond loopback without TLS or without passwords.")
+@click.option(
+    "--insecure",
+    is_flag=True,
+    envvar="ZKV_INSECURE",
+    show_envvar=True,
+    help="Allow listening beyond loopback without TLS, or for a cluster without a secret.",
+)
 @click.option("--listen-fd", type=int, hidden=True)
 @click.option("--ready-fd", type=int, hidden=True)
 @click.version_option(__version__, prog_name="zkv-gateway")

@@ -32,6 +32,7 @@ _CLUSTER_COMMANDS: Final = {
     "start": "Start a cluster.",
     "status": "Print the cluster's health and its nodes.",
     "stop": "Stop the cluster.",
+    "env": "Print the variables or URLs with which programs connect.",
     "scratch": "Open a shell, or run a command, with a temporary cluster.",
 }
 _PROGRAMS: Final = {
@@ -47,7 +48,7 @@ _PROGRAMS: Final = {
 }
 """Each is the `main` of the module of that name. The summaries are here so that --help need not import them."""
 
-_SHORTCUTS: Final = {"start": "launch", "stop": "launch", "status": "admin"}
+_SHORTCUTS: Final = {"start": "launch", "stop": "launch", "env": "launch", "status": "admin"}
 """The commands that `zkv` has at the top level besides those of `zkv client`, and their programs."""
 
 _WORDS_OF_OPTION: Final = {"--manager": 2, "--namespace": 2, "--secret": 2, "--timeout": 2, "--json": 1}

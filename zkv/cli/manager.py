@@ -13,7 +13,7 @@ from zkv._release import FOR_MANAGERS, import_now
 from zkv._startup import quick_imports
 from zkv.cli.common.options import CONTEXT, select_settings, setting_options, was_given
 from zkv.cli.common.required_secret import require_secret
-from zkv.cli.common.server_command import ServerCommand
+from zkv.cli.common.server_command import ServerCommand, keep_files_private
 from zkv.cli.common.unused_settings import log_unused_settings
 from zkv.core.settings import ClusterSettings, ManagerConfig
 from zkv.migrations.launchers import current_manager_arguments
@@ -94,6 +94,7 @@ def main(**options: Any) -> None:
         import_now(FOR_MANAGERS)
 
     log_unused_settings(others_level=logging.INFO)
+    keep_files_private()
     run(config)
 
 

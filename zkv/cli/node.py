@@ -21,11 +21,12 @@ from zkv.cli.common.options import (
 )
 from zkv.cli.common.output import echo
 from zkv.cli.common.required_secret import require_secret
-from zkv.cli.common.server_command import ServerCommand
+from zkv.cli.common.server_command import ServerCommand, keep_files_private
 from zkv.cli.common.unused_settings import log_unused_settings
 from zkv.core.settings import NodeConfig
 from zkv.errors import SettingError
 from zkv.migrations.launchers import current_node_arguments
+from zkv.runtime.client.discovery import local_secret
 
 BRIEF = """\
 Run one storage node, which joins the cluster of a manager.
@@ -60,7 +61,7 @@ Examples:
 
 With --data-dir, a node writes a write-ahead log (WAL), from which it recovers the data at its next start. With
 --in-memory, it starts empty each time, as a new member. A node that has a data directory, or listens beyond loopback,
-needs the cluster's secret or --insecure.
+needs the cluster's secret or --insecure. It finds the secret of a manager that you already run on this machine.
 
 Exit status: 0 after SIGTERM, SIGINT or a drain; 2 if a setting is invalid or the port is in use; 3 if the manager
 refuses the node, for example because its name is in use; 77 if the secret is missing or wrong.
@@ -89,8 +90,8 @@ def main(**options: Any) -> None:
     if location.timeout_s is not None:
         echo("Warning: timeout_s in the manager's URL is ignored, because a node waits for its manager", err=True)
     options["manager"] = resolve_manager(options["manager"])
-    if options["secret"] is None and location.secret:
-        options["secret"] = os.path.expanduser(location.secret)
+    if options["secret"] is None:
+        options["secret"] = os.path.expanduser(location.secret or local_secret(location.managers)) or None
     config = NodeConfig(**select_settings(NodeConfig, options))
     _check_storage(config, in_memory=options["in_memory"])
 
@@ -100,6 +101,7 @@ def main(**options: Any) -> None:
         import_now(FOR_NODES)
 
     log_unused_settings(others_level=logging.INFO)
+    keep_files_private()
     run(config)
 
 

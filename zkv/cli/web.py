@@ -19,8 +19,10 @@ from zkv.cli.common.server_command import ServerCommand
 from zkv.cli.common.unused_settings import log_unused_settings
 from zkv.core.settings import WILDCARDS, is_loopback, join_endpoint
 from zkv.errors import SettingError
-from zkv.launcher.services import WEB_PORT, derive_token, page_url
+from zkv.launcher.ports import local_host
+from zkv.launcher.services import WEB_PORT, derive_token, page_url, with_token
 from zkv.launcher.spec import check_web_installed
+from zkv.migrations.launchers import current_web_arguments
 from zkv.runtime.client.discovery import default_run_dir, find_secret, is_launched
 from zkv.runtime.signals import hangup_means_exit
 from zkv.runtime.transport.keepalive import keep_alive
@@ -30,16 +32,24 @@ Examples:
 
   zkv web                                  show this machine's cluster at http://127.0.0.1:8550
   zkv web --allow-faults                   add buttons that kill and pause nodes
-  zkv web --manager tcp://m1:5550 --secret cluster.secret --host 0.0.0.0
+  zkv web --manager tcp://m1:5550 --secret cluster.secret --host 0.0.0.0 --remote-metrics
 
-If the cluster has a secret, the page requires the token in the printed URL; /metrics needs it only to name
-keys. The server uses plain HTTP. On an untrusted network, use `ssh -L 8550:localhost:8550` or a TLS proxy.
+If the cluster has a secret, the page requires a token; /metrics needs it only to name keys. The printed URL has
+the token only on a terminal. `zkv admin secret token` prints it too.
+
+The server uses plain HTTP, so an address other than loopback needs --remote-metrics or --insecure. To open the
+page from another machine, use `ssh -L 8550:localhost:8550` or a TLS proxy.
 
 Exit status: 0 after SIGTERM or SIGINT; 2 if a setting is invalid or the port is in use.
 """
 
 
-@click.command(cls=ServerCommand, epilog=EPILOG, context_settings=CONTEXT)
+class _WebCommand(ServerCommand):
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        return super().parse_args(ctx, current_web_arguments(args))
+
+
+@click.command(cls=_WebCommand, epilog=EPILOG, context_settings=CONTEXT)
 @click.option("--manager", metavar="ENDPOINT", envvar="ZKV_MANAGER", show_envvar=True, help=MANAGER_HELP)
 @click.option("--secret", **SECRET_OPTION)
 @click.option("--host", default="127.0.0.1", show_default=True, help="The address to listen on.")
@@ -50,7 +60,25 @@ Exit status: 0 after SIGTERM or SIGINT; 2 if a setting is invalid or the port is
     show_default=True,
     help="The port to listen on; 0 picks a free port.",
 )
-@click.option("--insecure", is_flag=True, help="Allow unauthenticated access on an address other than loopback.")
+@click.option(
+    "--remote-metrics",
+    is_flag=True,
+    help="On addresses other than loopback, serve only /metrics, without a token and without the names of keys.",
+)
+@click.option(
+    "--insecure",
+    is_flag=True,
+    envvar="ZKV_INSECURE",
+    show_envvar=True,
+    help="Serve the page beyond loopback, although its keys and its token, if it has one, are not encrypted.",
+)
+@click.option(
+    "--allow-name",
+    "allowed_names",
+    metavar="NAME",
+    multiple=True,
+    help="Also serve a page that has no token under this host name, such as that of a proxy. May be repeated.",
+)
 @click.option("--allow-changes", is_flag=True, help="Let visitors edit and delete keys.")
 @click.option(
     "--allow-faults", is_flag=True, help="Let visitors kill, pause, partition, add and drain the nodes of a launcher."
@@ -62,7 +90,9 @@ def main(
     manager: str | None,
     host: str,
     port: int,
+    remote_metrics: bool,
     insecure: bool,
+    allowed_names: tuple[str, ...],
     allow_changes: bool,
     allow_faults: bool,
     listen_fd: int | None,
@@ -72,27 +102,37 @@ def main(
     check_web_installed()
     from zkv.launcher.files.rundir import RunDir
 
-    host = host.removeprefix("[").removesuffix("]")
+    inherited = None if listen_fd is None else socket.socket(fileno=listen_fd)
+    host = inherited.getsockname()[0] if inherited else host.removeprefix("[").removesuffix("]")
     location = resolve_location(manager)
     run_dir = RunDir(Path(default_run_dir()))
     manager = location.managers
     timeout_s = 5.0 if location.timeout_s is None else location.timeout_s
     secret = find_secret(manager)
     token = derive_token(secret)
-    if not (token or insecure or is_loopback(join_endpoint(host, port))):
+    is_exposed = not is_loopback(join_endpoint(host, port))
+    if is_exposed and not (remote_metrics or insecure):
+        harm = (
+            "the token and the keys would cross the network in clear text" if token else "anyone could read every key"
+        )
         raise SettingError(
-            f"anyone who can reach {host} could read every key: use a cluster secret, or pass --insecure"
+            f"refusing to serve the page on {host}, because {harm}: reach it with `ssh -L`, pass --remote-metrics to "
+            "serve only /metrics there, or pass --insecure if you trust the network"
         )
     if allow_faults and not is_launched(manager):
         raise SettingError(
             f"--allow-faults needs this cluster's launcher, which was not found in {run_dir}: set ZKV_RUN_DIR"
         )
-    listener = listen(host, port, "--host or --port") if listen_fd is None else socket.socket(fileno=listen_fd)
+    listener = inherited or listen(host, port, "--host or --port")
     keep_alive(listener)
-    address = page_url(socket.gethostname() if host in WILDCARDS else host, listener.getsockname()[1], token)
-    # The launcher, which passes `ready_fd`, sends this output to a log that other accounts may read.
-    shown = address if ready_fd is None else address.partition("?")[0]
+    is_page_exposed = is_exposed and not remote_metrics
+    own_host = socket.gethostname() if is_page_exposed and host in WILDCARDS else local_host(host)
+    plain_address = page_url(own_host, listener.getsockname()[1])
+    address = with_token(plain_address, secret)
+    shown = address if sys.stdout.isatty() else plain_address  # any other output may be a log
     echo(f"Serving the page of the cluster at {manager} on {shown}")
+    if shown != address:
+        echo("To open it, append ?token= and the output of `zkv admin secret token`.")
     if location.namespace is not None:
         echo(
             f"Only keys and queues of the namespace {location.namespace} are listed; the rest shows the whole cluster."
@@ -109,6 +149,7 @@ def main(
     from zkv.monitor.observer import Observer
     from zkv.monitor.standbys import StandbyMonitor
     from zkv.runtime.client.admin_link import AdminLink
+    from zkv.web.access import Access
     from zkv.web.faults import FaultActions
     from zkv.web.keys import without_decoding
     from zkv.web.server import serve
@@ -126,8 +167,7 @@ def main(
             StandbyMonitor(observer, lambda: AdminLink(manager, secret=secret)),
             browser,
             injector,
-            token=token,
-            any_name=insecure or bool(token),
+            access=Access(token, is_page_exposed, frozenset(name.lower() for name in (host, *allowed_names))),
             allow_changes=allow_changes,
         )
 

@@ -1,7 +1,8 @@
 """Runs `zkv web`, `zkv gateway` and `zkv admin backup` with a cluster, and restarts them when they exit.
 
 The launcher owns the listening sockets, so their addresses accept connections immediately and during restarts.
-`zkv web` and `zkv gateway` use the functions here too, so that they print the same URLs as the launcher.
+`zkv web` and `zkv gateway` use the functions here too, so that they print the same URLs as the launcher. The status
+has neither tokens nor passwords, because it is often printed into logs.
 """
 
 from __future__ import annotations
@@ -44,15 +45,34 @@ def derive_token(secret: SecretSource) -> str:
     return hmac.digest(read_secrets(secret, of_member=True)[0].content, b"zkv web", "sha256").hex()[:32]
 
 
-def page_url(host: str, port: int, token: str) -> str:
-    """Return the URL of the page, with the access token if there is one."""
-    url = join_endpoint(host, port).replace("tcp", "http", 1) + "/"
-    return f"{url}?token={token}" if token else url
+def page_url(host: str, port: int) -> str:
+    """Return the URL of the page, without a token."""
+    return join_endpoint(host, port).replace("tcp", "http", 1) + "/"
+
+
+def with_token(url: str, secret: SecretSource) -> str:
+    """Return the URL of a page with the token for a member secret, if there is one. Raises SettingError."""
+    token = derive_token(secret)
+    address = url.partition("?")[0]
+    return f"{address}?token={token}" if token else address
 
 
 def gateway_url(host: str, port: int, *, has_tls: bool = False) -> str:
-    """Return the URL by which Redis clients reach a gateway."""
+    """Return the URL by which Redis clients reach a gateway, without a password."""
     return join_endpoint(host, port).replace("tcp", "rediss" if has_tls else "redis", 1)
+
+
+def with_password(url: str, secret: SecretSource) -> str:
+    """Return the URL of a gateway with the password for a secret, if there is one. Raises SettingError.
+
+    The password for a member secret is the shared client secret, which cannot change the cluster itself.
+    """
+    from zkv.runtime.transport.secret import CLIENT, MEMBER, one_line_of, read_secrets
+
+    if not secret:
+        return url
+    parts = [part.for_role(CLIENT) if part.role == MEMBER else part for part in read_secrets(secret)]
+    return url.replace("//", f"//{parts[0].user or 'default'}:{one_line_of(parts)}@", 1)
 
 
 def reserve_usual(spec: ClusterSpec, port: int) -> socket.socket:
@@ -76,21 +96,19 @@ def reserve_for_gateway(spec: ClusterSpec) -> tuple[socket.socket, str]:
 
 
 def describe_web(spec: ClusterSpec, manager: str, host: str, port: int) -> tuple[str, Sequence[str]]:
-    """Return the URL and the flags of `zkv web`. Raises SettingError if the secret is unreadable."""
+    """Return the URL and the flags of `zkv web`."""
     flags = [f"--manager={manager}", f"--secret={spec.secret_file}", *(spec.web or ())]
-    if spec.is_exposed:
-        flags.append(f"--host={host}")
-    if spec.is_exposed and not spec.secure:
+    if spec.is_exposed and spec.insecure:
         flags.append("--insecure")
-    return page_url(local_host(host), port, derive_token(spec.secret_file)), flags
+    return page_url(local_host(host), port), flags
 
 
 def describe_gateway(spec: ClusterSpec, manager: str, host: str, port: int) -> tuple[str, Sequence[str]]:
     """Return the URL and the flags of `zkv gateway`."""
     url = gateway_url(local_host(host), port)
     flags = [f"--manager={manager}", f"--bind={join_endpoint(host, port).removeprefix('tcp://')}"]
-    if spec.is_exposed:
-        flags.append("--insecure")  # it has no TLS, but asks for passwords if the cluster has a secret
+    if spec.is_exposed and spec.insecure:
+        flags.append("--insecure")  # it still asks for passwords if the cluster has a secret
     chosen = {"namespace": spec.gateway_namespace, "hold": spec.gateway_hold}
     return url, flags + [f"--{name}={value}" for name, value in chosen.items() if value is not None]
 

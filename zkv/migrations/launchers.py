@@ -22,7 +22,7 @@ _REMOVED_FLAG: Final = "--oldest-client"
 
 
 def _former_launcher_omits(arguments: Sequence[str], *flags: str) -> bool:
-    """Return whether a launcher has started this process with none of `flags`, one of which today's always passes.
+    """Return whether a launcher has started this process with none of `flags`, where today's would pass one.
 
     Only launchers set the variable, and a process removes it when it starts its log.
     """
@@ -42,6 +42,14 @@ def current_node_arguments(arguments: Sequence[str]) -> list[str]:
     if _former_launcher_omits(arguments, "--data-dir", "--in-memory"):
         return [*arguments, "--in-memory"]
     return _with_implied_insecure(arguments)
+
+
+def current_web_arguments(arguments: Sequence[str]) -> list[str]:
+    """Return the arguments of `zkv web` with the permission that a launcher of zkv 0.7 implies by passing `--host`."""
+    has_host = any(argument.startswith("--host=") for argument in arguments)
+    if has_host and _former_launcher_omits(arguments, "--insecure"):
+        return [*arguments, "--insecure"]
+    return list(arguments)
 
 
 def current_manager_arguments(arguments: Sequence[str]) -> list[str]:

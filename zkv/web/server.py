@@ -18,7 +18,7 @@ from zkv.monitor.observer import Observer
 from zkv.monitor.queues import QueueMonitor
 from zkv.monitor.standbys import StandbyMonitor
 from zkv.runtime.logs.process import remove_library_handlers
-from zkv.web.access import METRICS_PATH, is_authorized, with_access_control
+from zkv.web.access import METRICS_PATH, Access, with_access_control
 from zkv.web.faults import FaultActions
 from zkv.web.metrics import Metrics
 from zkv.web.page import DashboardPage
@@ -37,8 +37,7 @@ def serve(
     kv: Client,
     injector: FaultActions | None = None,
     *,
-    token: str = "",
-    any_name: bool = False,
+    access: Access,
     allow_changes: bool = False,
 ) -> None:
     """Serve the page and the metrics on `listener` until SIGTERM or SIGINT."""
@@ -47,7 +46,7 @@ def serve(
 
     @app.get(METRICS_PATH)
     async def metrics(request: Request) -> Response:
-        with_keys = is_authorized(request.headers.get("authorization", ""), token)
+        with_keys = access.may_name_keys(request)
         cluster = Metrics(observer.view, with_keys=with_keys, lacks_standby=standbys.lacks_standby)
         text = generate_latest(cluster) + generate_latest(QueueMetrics(queues.view))
         return Response(text, media_type="text/plain; version=0.0.4")
@@ -72,7 +71,7 @@ def serve(
     for poller in (observer, queues, standbys):
         threading.Thread(target=_run_observer, args=(poller,), daemon=True).start()
     config = uvicorn.Config(
-        with_access_control(app, token, any_name=any_name),
+        with_access_control(app, access),
         log_config=None,
         log_level=max(logging.root.level, logging.WARNING),
         timeout_graceful_shutdown=1,

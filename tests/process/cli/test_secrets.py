@@ -98,7 +98,7 @@ def test_wrong_or_missing_secret_is_diagnosed(
         with denied():
             asyncio.run(get(cluster.manager))
         for command in (("client", "get", "key"), ("admin", "status"), ("node", "--name", "other")):
-            done = run(*command, "--manager", cluster.manager, ZKV_SECRET_FILE=secret)
+            done = run(*command, "--manager", cluster.manager, ZKV_SECRET_FILE=secret, HOME=str(tmp_path))
             assert done.returncode == 77, done.stderr
             check_wording(done.stderr.splitlines()[-1])
 

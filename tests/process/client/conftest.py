@@ -37,6 +37,7 @@ def nothing_is_left(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
             patch.delenv(name)  # the developer's settings must not affect the tests
         patch.setenv("TMPDIR", str(temporary))
         patch.setattr(tempfile, "tempdir", str(temporary))
+        (directory / "home").mkdir()  # managers record their secrets only in a home that exists
         patch.setenv("HOME", str(directory / "home"))
         listeners = own_listeners()
         yield

@@ -44,7 +44,7 @@ def mount(mount_namespace, tmp_path):
 
     def make(size_mib, name="disk", kind="tmpfs"):
         path = tmp_path / name
-        path.mkdir(parents=True)
+        path.mkdir(parents=True, exist_ok=True)
         if kind == "tmpfs":
             mount_or_skip("-t", "tmpfs", "-o", f"size={size_mib}m", "tmpfs", path)
         elif kind == "ramfs":

@@ -36,7 +36,7 @@ def temporary(tmp_path):
 @pytest.fixture
 def variables(temporary, tmp_path):
     home = tmp_path / "home"
-    home.mkdir()
+    home.mkdir(exist_ok=True)
     return {"TMPDIR": str(temporary), "HOME": str(home)}
 
 

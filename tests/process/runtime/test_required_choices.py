@@ -4,7 +4,7 @@ import pytest
 from click.testing import CliRunner
 
 from zkv.cli import manager, node
-from zkv.migrations.launchers import current_manager_arguments, current_node_arguments
+from zkv.migrations.launchers import current_manager_arguments, current_node_arguments, current_web_arguments
 from zkv.runtime.parent_process import LOG_FILE_ENV
 
 NODE = "--name=a", "--manager=tcp://127.0.0.1:1"
@@ -61,3 +61,5 @@ def test_former_launcher_implies_the_choices_that_it_does_not_pass(monkeypatch):
     assert current_node_arguments(["--data-dir", "a"]) == ["--data-dir", "a", "--insecure"]
     assert current_node_arguments(["--data-dir", "a", "--secret", "b"]) == ["--data-dir", "a", "--secret", "b"]
     assert current_manager_arguments(["--state-dir", "a"]) == ["--state-dir", "a", "--insecure"]
+    assert current_web_arguments(["--host=0.0.0.0"]) == ["--host=0.0.0.0", "--insecure"]
+    assert current_web_arguments(["--listen-fd=3"]) == ["--listen-fd=3"]

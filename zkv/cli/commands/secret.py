@@ -14,7 +14,7 @@ from zkv.cli.common.partial_work import print_result
 from zkv.errors import UsageError
 
 if TYPE_CHECKING:
-    from zkv.runtime.transport.secret import Secret
+    from zkv.runtime.transport.secret import Secret, SecretSource
 
 EPILOG: Final = """\
 Examples:
@@ -64,12 +64,9 @@ def client(file: str, read_only: bool) -> None:
     The client secret is written to FILE. An existing FILE is replaced if it holds a secret of the same kind. If FILE
     is -, the secret is printed as one line, for ZKV_SECRET or as the password of a Redis client.
     """
-    from zkv.runtime.client.discovery import find_secret
     from zkv.runtime.transport.secret import CLIENT, MEMBER, READER, one_line_of, read_secrets, write_secrets
 
-    source = find_secret("") or find_secret(resolve_manager(None))
-    if not source:
-        raise UsageError(f"no cluster secret found: run zkv admin secret client {file} --secret CLUSTER_SECRET")
+    source = _cluster_secret(f"client {file}")
     role = READER if read_only else CLIENT
     derived = [secret.for_role(role) for secret in read_secrets(source, of_member=True)]
     if file == "-":
@@ -86,6 +83,28 @@ def client(file: str, read_only: bool) -> None:
     print_result(
         f"created {file}, which lets clients {'read' if read_only else 'read and write'}: set ZKV_SECRET_FILE={file}"
     )
+
+
+@secret.command()
+@click.option("--secret", **SECRET_OPTION)
+def token() -> None:
+    """Print the token of the cluster's web page.
+
+    The token opens every key. Append it to the page's URL as ?token=…, or send it to /metrics as a bearer token.
+    """
+    from zkv.launcher.services import derive_token
+
+    echo(derive_token(_cluster_secret("token")))
+
+
+def _cluster_secret(command: str) -> SecretSource:
+    """Return the secret that was given, or else that of the default cluster. Raises UsageError if there is none."""
+    from zkv.runtime.client.discovery import find_secret
+
+    source = find_secret("") or find_secret(resolve_manager(None))
+    if not source:
+        raise UsageError(f"no cluster secret found: run zkv admin secret {command} --secret CLUSTER_SECRET")
+    return source
 
 
 @secret.command()

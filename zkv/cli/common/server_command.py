@@ -65,6 +65,12 @@ def log_output(ctx: click.Context, options: LogOptions) -> None:
     ctx.with_resource(rewritten_output(partial(_as_log_line, options, bool(ctx.params.get("json_")))))
 
 
+def keep_files_private() -> None:
+    """Deny other accounts all access to the files and directories that the current command creates."""
+    previous = os.umask(0o077)
+    click.get_current_context().call_on_close(partial(os.umask, previous))
+
+
 def option_values(ctx: click.Context) -> dict[str, Any]:
     """Return the values of a server's options, including the two that its function does not receive."""
     options = ctx.meta.get(_OPTIONS, DEFAULT_LOGS)

@@ -7,12 +7,13 @@ All commands and `Client()` use the first of these that applies:
 3. The manager at the default endpoint, tcp://127.0.0.1:5550.
 
 The secret comes from ZKV_SECRET_FILE, or else from the text in ZKV_SECRET. Otherwise it comes from the URL in
-ZKV_MANAGER or from the run directory, provided that these refer to the same cluster.
+ZKV_MANAGER or from the run directory, provided that these refer to the same cluster, or from the record of a manager
+that this account runs on this machine (`zkv.runtime.files.local_managers`).
 
 The pytest plugin sets these variables to isolate a test run from the developer's cluster. The application under test
 may change them again, so the search then also refuses the clusters that it could find before (`Isolation`).
 
-`zkv-client` starts a new process for each operation, so this module avoids slow imports, including pathlib.
+`zkv-client` starts a new process for each operation, so this module avoids slow imports.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from typing import TYPE_CHECKING, Final
 from zkv.core.locations import Location, parse_location
 from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, SECRET_TEXT_ENV, managers_in, split_endpoint
 from zkv.errors import START_COMMAND, ManagerUnreachable, SettingError, UsageError, ZkvError, holds_secret
+from zkv.runtime.files.local_managers import recorded_secret
 from zkv.runtime.files.origin import is_copied_cluster
 from zkv.runtime.system import has_proc, path_of_descriptor
 
@@ -44,6 +46,7 @@ __all__ = [
     "find_manager",
     "find_secret",
     "default_run_dir",
+    "local_secret",
 ]
 
 CLUSTER_FILE: Final = "cluster.json"
@@ -227,6 +230,11 @@ def find_secret(manager: str, previous: SecretSource = "") -> SecretSource:
         default = _location_in_environment()
         if default.secret and not set(managers_in(manager)).isdisjoint(managers_in(default.managers)):
             return os.path.abspath(os.path.expanduser(default.secret))
+    return local_secret(manager) or ("" if ISOLATION.is_active else previous)
+
+
+def local_secret(manager: str) -> str:
+    """Return the path of the secret of a cluster that this account runs, or "" if `manager` belongs to none."""
     with (
         suppress(OSError, ValueError, TypeError, KeyError),
         open(os.path.join(default_run_dir(), CLUSTER_FILE), "rb") as file,
@@ -234,7 +242,10 @@ def find_secret(manager: str, previous: SecretSource = "") -> SecretSource:
         cluster = json.load(file)
         if cluster["secret"] and is_launched(manager):
             return str(cluster["secret"])
-    return "" if ISOLATION.is_active else previous
+    try:
+        return recorded_secret(manager)
+    except (OSError, SettingError):  # whoever connects reports a malformed address
+        return ""
 
 
 def _is_path(value: str) -> bool:

@@ -4,6 +4,7 @@ Modules:
     atomic          atomic and durable replacement of a file
     disk_watchdog   logs writes that hang or are slow
     lock            exclusive file locks
+    local_managers  the records from which programs learn the secret of a local cluster
     reserve         disk space that is held in advance
     format_version  the version check for JSON files
     places          home directories, and the roots of volumes

@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from zkv.core.text import escape_controls, one_line
+from zkv.errors import without_secrets
 
 FIELD_CHARS: Final = 16_384
 """A longer message or traceback loses its middle in a JSON line."""
@@ -67,14 +68,14 @@ def json_message(line: str) -> str | None:
 
 def _message(record: logging.LogRecord) -> str:
     try:
-        return record.getMessage()
+        return without_secrets(record.getMessage())
     except (TypeError, ValueError, LookupError):  # the arguments do not fit the format
         return str(record.msg)
 
 
 def _traceback(record: logging.LogRecord) -> str:
     if record.exc_info:
-        return logging.Formatter().formatException(record.exc_info)
+        return without_secrets(logging.Formatter().formatException(record.exc_info))
     return record.stack_info or ""
 
 

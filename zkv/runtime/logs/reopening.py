@@ -41,7 +41,7 @@ def reopen_if_rotated() -> None:
     if not _log_file or _is_current():
         return
     with suppress(OSError):
-        fd = os.open(_log_file, _FLAGS, 0o666)
+        fd = os.open(_log_file, _FLAGS, 0o600)
         try:
             os.dup2(fd, 1)
             os.dup2(fd, 2)

@@ -16,6 +16,8 @@ import logging
 import os
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 from typing import Final, NamedTuple
 
 import zmq
@@ -24,6 +26,8 @@ from zkv.core.protocol.access import HANDSHAKE, NO_CONNECTION_LEFT, Rejections
 from zkv.core.settings import ManagerConfig, NodeConfig, is_loopback, split_endpoint
 from zkv.core.users import UserTable
 from zkv.errors import SettingError
+from zkv.runtime.files.local_managers import record_manager
+from zkv.runtime.parent_process import launcher_pid
 from zkv.runtime.transport import sockets
 from zkv.runtime.transport.connection_limits import SWEEP_BATCH, ConnectionLimits
 from zkv.runtime.transport.diagnose import FULL_STATUS
@@ -80,7 +84,9 @@ class Listeners:
         self.fingerprint = self.keyring.fingerprint() if self.keyring else 0
         self._secret = self.keyring.secrets[0] if self.keyring else None
         """The secret with which the sockets are bound."""
-        self._insecure = config.insecure
+        self._config = config
+        self._own_record: Path | None = None
+        """The record of a manager's secret, if it ends with this process."""
         self.zap_socket = sockets.authenticator(context)
         self.connections = ConnectionLimits(encrypted=self.keyring is not None)
         self.handshakes = HandshakeDeadlines(self.connections.close_if_unfinished)
@@ -120,13 +126,24 @@ class Listeners:
         self.connections.ports.add(split_endpoint(bound)[1])
         if is_router:
             self._router_port = split_endpoint(bound)[1]
+            self._record_secret(bound)
         return bound
+
+    def _record_secret(self, endpoint: str) -> None:
+        """Let this account's programs find the secret of a manager, also while its launcher restarts it."""
+        config = self._config
+        if not isinstance(config, ManagerConfig) or not config.secret:
+            return
+        if config.listen_fd is not None and launcher_pid():
+            record_manager(endpoint, config.secret, launcher_pid())
+        else:
+            self._own_record = record_manager(endpoint, config.secret, os.getpid())
 
     def _evades_shares(self, port: int, descriptor: int) -> bool:
         return port == self._router_port and self.identities is not None and self.identities.evades_shares(descriptor)
 
     def _check_exposure(self, endpoint: str) -> None:
-        if self._secret is None and not self._insecure and not is_loopback(endpoint):
+        if self._secret is None and not self._config.insecure and not is_loopback(endpoint):
             raise SettingError(
                 f"refusing to listen on {endpoint} without a secret, because any peer could read and delete all data: "
                 "give all processes --secret FILE (create it with `zkv admin secret new FILE`), or pass --insecure "
@@ -261,6 +278,9 @@ class Listeners:
 
     def close(self) -> None:
         """Close all listening sockets."""
+        if self._own_record is not None:
+            with suppress(OSError):
+                self._own_record.unlink()
         while self._listeners:
             listener = self._listeners.pop()
             sockets.unmonitor(listener.socket, listener.events)

@@ -220,7 +220,7 @@ def _check_mechanism(endpoint: str, keyring: Keyring | None, connection: socket.
     if mechanism == b"CURVE" and keyring is None:
         return Denial(
             f"{endpoint} requires a secret: pass its file with --secret, ZKV_SECRET_FILE or Client(secret=…), "
-            "or its text in ZKV_SECRET"
+            "or its text in ZKV_SECRET; only the account that runs a cluster finds its secret by itself"
         )
     if mechanism == b"NULL\0" and keyring is not None:
         return Denial(

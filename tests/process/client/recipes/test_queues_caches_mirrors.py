@@ -80,7 +80,6 @@ def test_recipe_survives_node_crash(key: str) -> None:
 
 
 def test_notebook_renders_html_and_leaks_no_process(tmp_path: Path) -> None:
-    Path.home().mkdir()
     before = marked_processes().keys()
     make: Any = v4
     notebook = make.new_notebook(cells=[*map(make.new_code_cell, recipe("cluster.add()").splitlines())])

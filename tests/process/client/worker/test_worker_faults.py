@@ -51,12 +51,13 @@ def test_second_signal_ends_a_worker_that_cannot_give_its_job_back(start):
         assert "Traceback" not in worker.finish()
 
 
-def test_worker_needs_a_secret_that_may_write_and_passes_it_on(start, tmp_path):
+def test_worker_needs_a_secret_that_may_write_and_passes_it_on(start, tmp_path, monkeypatch):
     with LocalCluster(1, 1, shards=4, secure=True, **STEADY) as cluster, cluster.client(namespace="shop") as kv:
         for right in ("read", "write"):
             where = "--manager", cluster.manager, "--secret", str(cluster.secret)
             succeed("admin", "user", "add", right, f"--{right}", "shop", "--output", str(tmp_path / right), *where)
         kv.queue("q").put(1)
+        monkeypatch.setenv("HOME", str(tmp_path))  # like another account
         for secret, status in (("", 77), ("--secret read", 77), ("--secret write", 0)):
             start(cluster.manager, f"jobs:mark --queue q --namespace shop --burst {secret}").finish(status)
         assert kv.get("done:1") == 1

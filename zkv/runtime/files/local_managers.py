@@ -1,0 +1,87 @@
+"""Records from which an account's programs learn the secret of a cluster that it runs on this machine.
+
+A manager with a secret writes a file to `~/.zkv/.managers`, which names its address and the path of the secret. Other
+accounts cannot read it. A record counts only while the process that holds the port is running, so a later cluster on
+the same port is never given this secret. Without a usable home directory there is no record, and programs must name
+the secret themselves.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from zkv.core.settings import WILDCARDS, is_loopback, join_endpoint, managers_in, split_endpoint
+from zkv.runtime.files.atomic import write_atomically
+from zkv.runtime.system import interface_addresses, network_id, start_time_of
+
+_DIRECTORY: Final = "~/.zkv/.managers"
+
+
+class _Record(NamedTuple):
+    endpoint: str
+    secret: str
+    pid: int
+    start_time: str | None
+    machine: str
+    """Several machines may share the home directory."""
+    network: str
+
+    @property
+    def is_running(self) -> bool:
+        return self.start_time is not None and start_time_of(self.pid) == self.start_time
+
+
+def record_manager(endpoint: str, secret: str, holder_pid: int) -> Path | None:
+    """Record the secret of a manager for as long as `holder_pid` runs. Return the file, or None if there is none."""
+    directory = Path(os.path.expanduser(_DIRECTORY))
+    machine = socket.gethostname()
+    file = directory / f"{split_endpoint(endpoint)[1]}-{machine}-{holder_pid}.json"
+    try:
+        # Under sudo, the home may be that of another account, which could not use a directory made here.
+        if not directory.is_absolute() or directory.parents[1].stat().st_uid != os.geteuid():
+            return None
+        directory.parent.mkdir(0o700, exist_ok=True)
+        directory.mkdir(0o700, exist_ok=True)
+        for stale, record in _records("*"):
+            if record.machine == machine and not record.is_running:
+                stale.unlink(missing_ok=True)
+        record = _Record(
+            endpoint, os.path.abspath(secret), holder_pid, start_time_of(holder_pid), machine, network_id()
+        )
+        write_atomically(file, json.dumps(record._asdict()), sync=False)
+    except OSError:
+        return None
+    return file
+
+
+def recorded_secret(managers: str) -> str:
+    """Return the path of the secret of one of these managers, or "" if this account runs none of them here."""
+    for manager in managers_in(managers):
+        host, port = split_endpoint(manager)
+        for _, record in _records(str(port)):
+            is_here = (record.machine, record.network) == (socket.gethostname(), network_id())
+            if is_here and _leads_to(host, record.endpoint) and record.is_running:
+                return record.secret
+    return ""
+
+
+def _records(port: str) -> Iterator[tuple[Path, _Record]]:
+    """Yield the readable records whose port matches a pattern, with their files."""
+    for file in Path(os.path.expanduser(_DIRECTORY)).glob(f"{port}-*.json"):
+        with suppress(OSError, ValueError, TypeError, KeyError):
+            fields = json.loads(file.read_bytes())
+            yield file, _Record(*(fields[name] for name in _Record._fields))
+
+
+def _leads_to(host: str, bound: str) -> bool:
+    """Return whether a connection to `host` reaches a listener at the endpoint `bound`. This resolves no name."""
+    bound_host, _ = split_endpoint(bound)
+    if bound_host in WILDCARDS:
+        return is_loopback(join_endpoint(host, 0)) or host in (*WILDCARDS, socket.gethostname(), *interface_addresses())
+    return host == bound_host or host == ("localhost" if is_loopback(bound) else socket.gethostname())
