@@ -18,7 +18,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from zkv.core.protocol import wire
-from zkv.migrations import release_0_7
+from zkv.core.settings import ClusterSettings
+from zkv.migrations import old_formats, release_0_7
 
 CURRENT: Final = 8
 PREVIOUS: Final = CURRENT - 1
@@ -65,6 +66,20 @@ def in_settings(settings: Mapping[str, Any]) -> int:
     if SETTING in settings:
         return wire.number(settings[SETTING])
     return release_0_7.version_in(settings)
+
+
+def chosen_settings(settings: Mapping[str, Any]) -> ClusterSettings:
+    """Return the settings in a JOIN or a WAL header as a manager stores them. Raises SettingError and `Malformed`."""
+    if in_settings(settings) <= release_0_7.VERSION:
+        settings = old_formats.chosen_settings(settings)
+    return ClusterSettings.from_wire(settings).unresolved()
+
+
+def fingerprint(settings: ClusterSettings, version: int) -> int:
+    """Return the checksum by which a node shows the manager that it has applied `settings`."""
+    if version >= 8:
+        return settings.live_fingerprint
+    return release_0_7.fingerprint(settings.memory_limit_bytes, settings.eviction)
 
 
 def manager_refusal(settings: Mapping[str, Any], known: int = UNKNOWN, *, has_formed: bool) -> str | None:

@@ -34,6 +34,7 @@ from zkv.core.locations import parse_location
 from zkv.core.setting_fields import Setting, check_bounds, format_number, setting, settings_of
 from zkv.core.timers import Timers
 from zkv.errors import SettingError, holds_secret
+from zkv.migrations import release_0_7
 
 __all__ = [
     "BOOT_ID_LOW",
@@ -69,13 +70,16 @@ DEFAULT_DRIFT_MARGIN: Final = 0.1
 BOOT_ID_LOW: Final = 2**32
 BOOT_ID_HIGH: Final = 2**63 - 1
 
-_FINGERPRINT_SUFFIX: Final = "0.2"
-"""Nodes and managers compare their `live_fingerprint`, so this word is a part of the protocol."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
 def _port(help: str, env: str) -> Any:
     return setting(help, 0, low=0, high=65535, env=env)
+
+
+def default_in_sync(replicas: int) -> int:
+    """Return how many of a shard's replicas a write needs by default. One replica may always fail."""
+    return 2 if replicas >= 3 else 1
 
 
 class _Constraint(NamedTuple):
@@ -247,7 +251,10 @@ class ClusterSettings:
         choices=("all", "primary"),
     )
     min_in_sync: int = setting(
-        "Number of in-sync replicas that a shard needs to accept and acknowledge writes.", 1, low=1, high=16
+        "Number of in-sync replicas that a write needs; 0 means 2 with three or more replicas, and otherwise 1.",
+        0,
+        low=0,
+        high=16,
     )
     fill_bytes_per_s: int = setting(
         "Maximum rate at which a node sends backfill data. A node that is busy with clients uses only part of it.",
@@ -327,6 +334,20 @@ class ClusterSettings:
         allowed = {name: value for name, value in changes.items() if name in CHANGEABLE}
         return replace(self, nodes=max(self.nodes, allowed.get("replicas", 0)), **allowed)
 
+    def resolved(self, fewest_copies: int | None = None) -> ClusterSettings:
+        """Return these settings with a `min_in_sync` other than 0, as nodes and clients get them.
+
+        `fewest_copies` is the lowest number of copies that a placement file gives to a shard.
+        """
+        if self.min_in_sync:
+            return self
+        copies = min(self.replicas, fewest_copies or self.replicas)
+        return replace(self, min_in_sync=default_in_sync(copies))
+
+    def unresolved(self) -> ClusterSettings:
+        """Return the settings of a node or a client with a `min_in_sync` of 0 in place of its default."""
+        return replace(self, min_in_sync=0) if self.min_in_sync == default_in_sync(self.replicas) else self
+
     @property
     def timers(self) -> Timers:
         """The values of the `TIMERS`."""
@@ -339,8 +360,11 @@ class ClusterSettings:
     @property
     def live_fingerprint(self) -> int:
         """A checksum of the `LIVE` settings, by which a node shows the manager that it has applied them."""
-        words = [str(getattr(self, name)) for name in LIVE]
-        return zlib.crc32(" ".join([*words, _FINGERPRINT_SUFFIX]).encode())
+        return zlib.crc32(" ".join(str(getattr(self, name)) for name in LIVE).encode())
+
+    def is_confirmed_by(self, fingerprint: int) -> bool:
+        """Return whether a node that reports `fingerprint` has applied all `LIVE` settings that it can."""
+        return fingerprint in (self.live_fingerprint, release_0_7.fingerprint(self.memory_limit_bytes, self.eviction))
 
     def to_wire(self) -> dict[str, int | float | str]:
         """Return the settings as a plain dict, for MessagePack, JSON and the manager's state store."""
@@ -358,7 +382,7 @@ class ClusterSettings:
         return cls(**{entry.name: wire[entry.name] for entry in settings_of(cls) if entry.name in wire})
 
 
-LIVE: Final = ("memory_limit_bytes", "eviction")
+LIVE: Final = ("memory_limit_bytes", "eviction", "min_in_sync")
 """Settings that `zkv admin set` changes while the cluster runs."""
 RESET_WARNING: Final = (
     "--on-loss reset is kept from an earlier start: if all nodes of a shard fail for longer than --loss-grace, the "

@@ -20,6 +20,7 @@ from zkv.core.protocol.wire import UNPARSABLE, unpack_u64
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Member, Shard, ShardMap
 from zkv.errors import UsageError
+from zkv.migrations.old_formats import chosen_settings
 
 FORMAT: Final = "4"
 TABLES: Final = ("meta", "members", "shards", "filled", "events")
@@ -54,7 +55,7 @@ def migrate(db: sqlite3.Connection) -> bool:
 def _stored(db: sqlite3.Connection, meta: dict[str, str]) -> StoredState:
     cluster = int(meta["cluster"], 16)
     version = int(meta["version"])
-    settings = ClusterSettings.from_wire(json.loads(meta["settings"]))
+    settings = ClusterSettings.from_wire(chosen_settings(json.loads(meta["settings"])))
     rows = db.execute("SELECT boot, name, endpoint, zone, weight, state, draining FROM members")
     members = {row[0]: Member(*row)._replace(draining=bool(row[6])) for row in rows}
     shards = _shards(db, settings.shards if version else 0)

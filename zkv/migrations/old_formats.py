@@ -5,6 +5,7 @@ They are read as today's format, and are stored in it with their next change.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 
@@ -24,3 +25,8 @@ def users_digest_prefix(*, has_one_shard_grants: bool) -> int:
     Release 0.7 packs a table in the lowest format that can hold it, and all members must compute the same digest.
     """
     return 2 if has_one_shard_grants else 1
+
+
+def chosen_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return settings that were recorded before zkv 0.8, without a `min_in_sync` of 1, which was the default then."""
+    return {name: value for name, value in settings.items() if (name, value) != ("min_in_sync", 1)}

@@ -6,6 +6,7 @@ enabled. A cluster that has all of `FEATURES` has cluster version 7.
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
@@ -84,6 +85,11 @@ def manager_version(settings: Mapping[str, Any], *, has_formed: bool) -> int:
     if not has_formed or "features_undecided" in settings:
         return VERSION
     return version_in(settings)
+
+
+def fingerprint(memory_limit_bytes: int, eviction: str) -> int:
+    """Return the checksum by which a node confirms its settings at version 7, where `min_in_sync` is not live."""
+    return zlib.crc32(f"{memory_limit_bytes} {eviction} 0.2".encode())
 
 
 def stored_fields(version: int) -> dict[str, Any]:

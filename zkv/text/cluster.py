@@ -42,6 +42,14 @@ _DURABILITY_TEXT: Final = {
     "process": "survives process crashes; a power failure can lose the last second",
 }
 """What each durability level guarantees for acknowledged writes."""
+_WEAKNESS_TEXT: Final = {
+    "in_memory": "data in memory only",
+    "durability": "--durability process",
+    "min_in_sync": "a write needs only 1 replica",
+    "ack": "--ack primary",
+    "on_loss": "--on-loss reset",
+    "no_secret": "no secret",
+}
 
 
 # --- status -------------------------------------------------------------------------------------------------------
@@ -115,11 +123,17 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
         lines += _failure_impact("host", status["stakes"]["hosts"]) + _failure_impact("zone", status["stakes"]["zones"])
         lines += _only_manager(status)
     lines += _transactions(status) + _memory(status) + _quotas(status) + _disk(status) + _access(status)
-    lines += _time_offset(status) + _versions(status) + _conversion(status)
+    lines += _weaknesses(status) + _time_offset(status) + _versions(status) + _conversion(status)
     lines += backup_lines(status) + _gateways(status)
     if status["layout"]:
         lines += _placement_file(status["layout"])
     return lines
+
+
+def _weaknesses(status: Mapping[str, Any]) -> list[str]:
+    """Return a line if the cluster is weaker than one with the default settings."""
+    texts = [_WEAKNESS_TEXT.get(name, name) for name in status.get("weaker", ())]
+    return [f"weaker than the defaults: {', '.join(texts)}"] if texts else []
 
 
 def _missing_nodes(status: Mapping[str, Any]) -> list[str]:

@@ -94,6 +94,12 @@ def _repair_steps(status: Mapping[str, Any]) -> Iterator[str]:
         yield "assign a node that is up to every shard in the shard map file; `zkv admin map` shows the withheld shards"
     if health == "degraded" and status["short_shards"]:
         yield from _replacement_steps(status)
+    up = sum(node["state"] == "up" for node in status["nodes"])
+    if health == "degraded" and 0 < up < status.get("min_in_sync", 1):
+        yield (
+            f"writes are REFUSED until {status['min_in_sync']} nodes have each shard; to accept them with fewer "
+            f"copies, run `zkv admin set --min-in-sync {up}`"
+        )
 
 
 def _diverged_step(status: Mapping[str, Any], names: list[str]) -> str:

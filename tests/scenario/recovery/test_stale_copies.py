@@ -143,6 +143,7 @@ def test_reset_discards_the_stale_copies():
 
 def test_drained_node_stays_while_it_has_a_copy_of_a_lost_shard():
     cluster = after_last_disk_is_lost()
+    cluster.send_admin("set", min_in_sync=1)
     cluster.send_admin("drain", name="server2", force=True)
     cluster.advance(3000)
     assert cluster.adopt() == NEW

@@ -33,4 +33,4 @@ def test_spec_refuses_the_removed_setting_if_it_is_given():
 def test_settings_of_0_7_are_read_and_have_its_fingerprint():
     settings = ClusterSettings.from_wire({"memory_limit_bytes": 2**20, "eviction": "lru", "oldest_client": "0.1"})
     assert settings == ClusterSettings(memory_limit_bytes=2**20, eviction="lru")
-    assert settings.live_fingerprint == zlib.crc32(b"1048576 lru 0.2")
+    assert settings.is_confirmed_by(zlib.crc32(b"1048576 lru 0.2"))

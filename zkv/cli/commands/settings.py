@@ -13,7 +13,7 @@ from zkv.cli.common.options import Command, Size, confirm_or_refuse, yes_option
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import print_result
 from zkv.core.node.memory.memory_limit import WRITE_THRESHOLD
-from zkv.core.settings import LIVE, MIN_MEMORY_BYTES, ClusterSettings, settings_of
+from zkv.core.settings import LIVE, MIN_MEMORY_BYTES, ClusterSettings, Setting, settings_of
 from zkv.core.units import exact_size
 from zkv.errors import TimedOut
 from zkv.text.render import as_json, byte_count
@@ -29,9 +29,14 @@ NodeStatus = Mapping[str, Any]
 def _live_options(command: Any) -> Any:
     """Add an option for each `LIVE` setting. They read no environment variables, which describe a start."""
     for setting in reversed(_SETTINGS.values()):
-        kind = click.Choice(setting.choices) if setting.choices else Size()
-        command = click.option(setting.flag, setting.name, type=kind, help=setting.help)(command)
+        command = click.option(setting.flag, setting.name, type=_type_of(setting), help=setting.help)(command)
     return command
+
+
+def _type_of(setting: Setting) -> click.ParamType:
+    if setting.choices:
+        return click.Choice(setting.choices)
+    return Size() if setting.unit == "bytes" else click.INT
 
 
 @click.command(
@@ -47,13 +52,14 @@ Examples:
   zkv admin set                                      show the current values
   zkv admin set --memory-limit 2GiB
   zkv admin set --memory-limit 512MiB --eviction lru --yes
+  zkv admin set --min-in-sync 1                      accept writes that only one replica has
 """,
 )
 @_live_options
 @yes_option
 @slow_admin_options
 def set_settings(manager: str | None, timeout: float, json_: bool, yes: bool, **options: Any) -> None:
-    """Change the memory limit or the eviction policy of a running cluster.
+    """Change the memory limit, the eviction policy or --min-in-sync of a running cluster.
 
     To limit one namespace, use `zkv admin namespace set`.
     """
@@ -76,9 +82,12 @@ def set_settings(manager: str | None, timeout: float, json_: bool, yes: bool, **
         # The list is always empty, because the command fails if a node does not confirm the change.
         show(as_json({"settings": values, "own_limits": own_limits, "unconfirmed": []}))
         return
-    show(" ".join(f"{_SETTINGS[name].flag} {_shown(value)}" for name, value in values.items()))
+    words = [f"--memory-limit {exact_size(new.memory_limit_bytes)}", f"--eviction {new.eviction}"]
+    if "min_in_sync" in changes or not changes:
+        words.append(f"--min-in-sync {new.min_in_sync}")
+    show(" ".join(words))
     for name, limit in own_limits.items():
-        echo(f"{name} keeps the memory limit with which it was started: {_shown(limit) if limit else 'none'}")
+        echo(f"{name} keeps the memory limit with which it was started: {exact_size(limit) if limit else 'none'}")
 
 
 def _nodes_up(link: AdminLink) -> Sequence[NodeStatus]:
@@ -98,7 +107,7 @@ def _confirm_lower_limit(
         return
     name = max(used, key=used.__getitem__)
     result = "refuse writes" if new.eviction == "none" else "evict keys"
-    warning = f"{name} holds {byte_count(used[name])}, and would {result} under a limit of {_shown(limit)}"
+    warning = f"{name} holds {byte_count(used[name])}, and would {result} under a limit of {exact_size(limit)}"
     confirm_or_refuse(warning, yes=yes, json_=json_)
 
 
@@ -122,7 +131,3 @@ def _wait_for_nodes(link: AdminLink, timeout_s: float) -> Sequence[NodeStatus]:
                 f"the manager has stored the settings, but {', '.join(late)} did not apply them within {timeout_s:g} s"
             )
     return nodes
-
-
-def _shown(value: int | str) -> str:
-    return exact_size(value) if isinstance(value, int) else value

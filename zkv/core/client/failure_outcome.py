@@ -77,7 +77,7 @@ def expired(
         text = f"no replica of shard {shard} is reachable {waited}; its replicas were {names}"
     elif batch is not None and batch.under_replicated:
         kind = UNAVAILABLE
-        text = f"too few in-sync replicas to accept a write {waited} (min_in_sync)"
+        text = f"too few in-sync replicas to accept a write {waited} (min_in_sync); `zkv status` says what to do"
     elif absence is not None:
         name = shard_map.name_of(entry.primary)
         endpoint = shard_map.endpoint_of(entry.primary)

@@ -33,6 +33,7 @@ from zkv.core.manager.shards.scheduler import ClusterView
 from zkv.core.manager.state.diverged_nodes import DivergedNodes
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS, MapRecovery
 from zkv.core.manager.state.timer_change import TimerChange
+from zkv.core.placement.layout import Layout
 from zkv.core.protocol.messages import Active, Filled
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Delta
@@ -96,6 +97,9 @@ class ClusterState:
         self.admin = AdminRecords(stored.backups, log)
         self._checked = self.map
         """The map at the last call of `check_invariants`."""
+        self._resolved_from: tuple[ClusterSettings, Layout | None] | None = None
+        self._resolved = self.settings
+        """The cached value of `shared_settings`."""
 
     # --- updates, in the order of a step ------------------------------------------------------------------------------
 
@@ -248,10 +252,20 @@ class ClusterState:
 
     # --- queries ------------------------------------------------------------------------------------------------------
 
+    @property
+    def shared_settings(self) -> ClusterSettings:
+        """The settings as nodes and clients get them. `settings` has a `min_in_sync` of 0 unless one was chosen."""
+        layout = self.balancing.placement.layout
+        if self._resolved_from != (self.settings, layout):
+            rows = layout.shards if layout else ()
+            self._resolved = self.settings.resolved(min((len(names) for names in rows if names), default=None))
+            self._resolved_from = (self.settings, layout)
+        return self._resolved
+
     def health(self) -> HealthReport:
         """Return the health of the cluster."""
         is_recovering = self.is_relearning or not self.recovery.is_done
-        report = self.monitor.report(self.map, self.settings.min_in_sync, is_recovering=is_recovering)
+        report = self.monitor.report(self.map, self.shared_settings.min_in_sync, is_recovering=is_recovering)
         if report.health == "healthy" and self.clock.is_forgotten:
             return report._replace(health="healing")  # the nodes refuse every call that needs the time
         return report
@@ -272,7 +286,7 @@ class ClusterState:
         Stalls and dumps count as well, because an idle node rarely repeats its report.
         """
         members = self.roster.members
-        if self.balancing.scheduler.is_planning or self.memory.lacks_settings(self.settings, members):
+        if self.balancing.scheduler.is_planning or self.memory.lacks_settings(self.shared_settings, members):
             return True
         if self.users.is_spreading(members) or self.policies.is_spreading(members) or self.monitor.stalls.current:
             return True
@@ -305,6 +319,7 @@ class ClusterState:
             dumped=self.balancing.dumped - roster.excluded,
             disks=self.disks,
             absent=frozenset(roster.stopping),
+            min_in_sync=self.shared_settings.min_in_sync,
             is_unconfirmed=self.losses.disk_rejoin.is_map_unconfirmed,
         )
 

@@ -33,6 +33,7 @@ from zkv.core.manager.admin.full_nodes import explain_full_nodes
 from zkv.core.manager.admin.health import HealthReport
 from zkv.core.manager.admin.loss_commands import stale_copies
 from zkv.core.manager.admin.status import NodeReports, add_absences, missing_nodes, status
+from zkv.core.manager.admin.weaknesses import weaknesses
 from zkv.core.manager.beacons import Beacons
 from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.manager.cluster_state import ClusterState
@@ -366,7 +367,7 @@ class Manager:
             return Users(self.state.users.table.packed)
         if kind is Policies:
             return Policies(self.state.policies.table.packed)
-        settings = self.settings.to_wire() | dict(release_0_7.SETTINGS)
+        settings = self.state.shared_settings.to_wire() | dict(release_0_7.SETTINGS)
         settings[cluster_version.SETTING] = self._releases.version
         settings[cluster_version.MANAGER_RELEASE] = __version__
         digest = self.state.users.published_digest
@@ -424,10 +425,10 @@ class Manager:
                 {name for shard in state.losses.lost.since_ms for name in state.losses.offers_for(state.map, shard)}
             ),
         }
-        described = status(state.map, state.settings, members.values(), weighted, health, reports)
+        described = status(state.map, state.shared_settings, members.values(), weighted, health, reports)
         missing = missing_nodes(state.departures.missing(), members.values())
         add_absences((*described["nodes"], *missing), roster.absences.of)
-        return {
+        fields = {
             **described,
             **self._releases.status(self._expected_members()),
             **release_0_7.STATUS,
@@ -451,6 +452,7 @@ class Manager:
             "visitors": self._foreign.waiting_nodes(state.now_ms),
             **{name: text for name, text in optional.items() if text},
         }
+        return fields | {"weaker": weaknesses(fields)}
 
     def health(self) -> HealthReport:
         """Return the health of the cluster."""

@@ -312,9 +312,7 @@ class MapBuilder:
         stops = self._state.stops
         scheduler = self._state.balancing.scheduler
         dismissed = {departure.member.name for departure in state.departures.stored if departure.is_dismissed}
-        stops.review(
-            state.map, state.losses.disk_rejoin.reading(state.roster.awake_ms), dismissed, state.settings.min_in_sync
-        )
+        stops.review(state.map, state.losses.disk_rejoin.reading(state.roster.awake_ms), dismissed, view.min_in_sync)
         eligible = [*view.eligible, *state.balancing.pressure.weighted(stops.absent())]
         scheduler.update_target(view._replace(map=stops.as_if_present(state.map, scheduler.wanted), eligible=eligible))
         if not scheduler.is_planning:

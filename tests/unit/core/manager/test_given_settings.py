@@ -113,7 +113,7 @@ def test_every_setting_takes_effect_or_is_explained(state, amend):
             managers = Managers(3 if state == "standbys" else 1)
             managers.restart(amend=amend, **values)
             stored, warnings = managers.stored, managers.warnings
-        if setting.name in applied:
+        if setting.name in (*applied, "min_in_sync"):  # the first choice of that one needs no amendment
             assert (stored.intended, warnings) == (FIRST.amended(values), [])
         else:
             assert (stored.intended, [setting.env in line for line in warnings]) == (FIRST, [True])

@@ -23,7 +23,7 @@ def test_cluster_forms_when_all_nodes_have_joined() -> None:
     (welcome, body), (kind, empty) = harness.join("A")
     assert welcome == wire.WELCOME
     versions = {"cluster_version": 0, "manager_release": __version__, **release_0_7.SETTINGS}
-    assert body == [harness.settings.to_wire() | versions, "tcp://h:1", "tcp://h:2", 1, int(harness.now_ms)]
+    assert body == [harness.settings.resolved().to_wire() | versions, "tcp://h:1", "tcp://h:2", 1, int(harness.now_ms)]
     assert kind == wire.MAP
     assert ShardMap.from_wire(empty) == ShardMap.empty(CLUSTER)
     harness.join("B")

@@ -22,7 +22,7 @@ def prepare_stop(cluster, name):
     def drain(name):
         assert isinstance(cluster.admin("drain", name=name), dict)
 
-    link = SimpleNamespace(settings=lambda: cluster.settings, map=lambda: cluster.manager.map, drain=drain)
+    link = SimpleNamespace(settings=cluster.settings.resolved, map=lambda: cluster.manager.map, drain=drain)
     return admin_waits.poll_until_stoppable(link, name)
 
 

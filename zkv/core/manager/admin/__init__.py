@@ -12,6 +12,7 @@
 - `refusal`: the error with which a command is refused.
 - `preview`: the incremental computation behind the plan and rebalance commands.
 - `status`: the body of the STATUS reply.
+- `weaknesses`: the respects in which the cluster is weaker than the defaults.
 - `full_nodes`: whether one key, one shard or all of its data fills a node.
 - `health`: whether the cluster is healthy, healing, degraded or unavailable.
 - `health_monitor`: the cached health, and the timers of moves, repairs and stalls.

@@ -82,6 +82,12 @@ def _drain(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     wanted = state.settings.replicas
     if not left:
         raise CommandRefused(f"cannot drain {member.name}: no other node could take its data; add a node first")
+    needed = state.shared_settings.min_in_sync
+    if len(left) < needed and force:
+        raise CommandRefused(
+            f"cannot drain {member.name}: a write needs {needed} replicas, but only {len(left)} nodes would remain; "
+            f"add a node first, or run zkv admin set --min-in-sync {len(left)}"
+        )
     if len(left) < wanted and not force:
         raise CommandRefused(
             f"cannot drain {member.name}: only {len(left)} nodes would remain for {wanted} replicas; "
@@ -263,10 +269,11 @@ def _set(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     changed = {name: getattr(new, name) for name in LIVE if getattr(new, name) != getattr(old, name)}
     if changed:
         state.settings = new
+        state.monitor.invalidate()
         state.idle_mode.record_activity(state.now_ms)  # an idle node rarely sends a HELLO
         text = ", ".join(f"{name} from {getattr(old, name)} to {value}" for name, value in changed.items())
         state.log.add("settings", f"an operator changed {text}", settings=changed)
-    return {name: getattr(new, name) for name in LIVE}
+    return {name: getattr(state.shared_settings, name) for name in LIVE}
 
 
 def _check_memory_limit(settings: ClusterSettings) -> None:

@@ -45,7 +45,6 @@ def status(
     factors of `MemoryPressure` applied.
     """
     load = reports.load
-    fingerprint = settings.live_fingerprint
     primaries, copies = count_copies(map)
     # Omit the earlier processes of a restarted node, unless they still hold copies.
     back = {member.name for member in members if member.state == UP}
@@ -93,7 +92,7 @@ def status(
                 "loose_bytes": held.loose_bytes,
                 "fetched": held.fetched,
                 "secrets": held.secrets,
-                "has_settings": None if applied is None else applied.fingerprint == fingerprint,
+                "has_settings": None if applied is None else settings.is_confirmed_by(applied.fingerprint),
                 "own_limit_bytes": None if applied is None else applied.own_limit_bytes,
                 "rejected": held.rejected or {},
                 "boot": f"{member.boot:016x}",
@@ -108,6 +107,8 @@ def status(
         "map_version": map.version,
         "shards": settings.shards,
         "replicas": settings.replicas,
+        "min_in_sync": settings.min_in_sync,
+        "ack": settings.ack,
         "cluster": f"{map.cluster:016x}",
         "expected_nodes": settings.nodes,
         "inactive_shards": health.inactive if map.version else settings.shards,

@@ -61,7 +61,7 @@ class ForeignNodes:
         """
         self.form_after_ms = now_ms + CLAIM_MS
         if len(self.claims) < CLAIMS_LIMIT:
-            self.claims[cluster] = ClusterSettings.from_wire(joining.settings or {})
+            self.claims[cluster] = cluster_version.chosen_settings(joining.settings or {})
             remembered = cluster_version.in_settings(joining.settings or {})
             self.versions[cluster] = max(remembered, self.versions.get(cluster, remembered))
         return len(self.claims) == 1

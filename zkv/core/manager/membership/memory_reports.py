@@ -34,8 +34,9 @@ class MemoryReports:
 
     def lacks_settings(self, settings: ClusterSettings, members: Mapping[int, Member]) -> bool:
         """Return whether a member that is up has last reported other settings than these."""
-        fingerprint = settings.live_fingerprint
-        behind = (boot for boot, report in self.settings.items() if report and report.fingerprint != fingerprint)
+        reported = {report.fingerprint for report in self.settings.values() if report}
+        outdated = {fingerprint for fingerprint in reported if not settings.is_confirmed_by(fingerprint)}
+        behind = (boot for boot, report in self.settings.items() if report and report.fingerprint in outdated)
         return any(boot in members and members[boot].state == UP for boot in behind)
 
     def record(self, boot: int, report: MemoryReport | None) -> None:

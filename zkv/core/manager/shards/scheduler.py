@@ -84,6 +84,7 @@ class ClusterView(NamedTuple):
     disks: DiskRanks = HEALTHY
     absent: AbstractSet[int] = frozenset()
     """Members that keep their places in the target during a planned stop, but cannot take them (SAFETY 72)."""
+    min_in_sync: int = 1
     is_unconfirmed: bool = False
     """Whether no member has confirmed the map. A changed shard would make it supersede their newer map (SAFETY 30)."""
 
@@ -226,7 +227,7 @@ class Scheduler:
                 continue
             backfilled = view.backfilled.get(number, frozenset())
             urgent = _leave_bad_disk(shard, target, view.disks.ranks)
-            is_endangered = not is_complete and len(shard.replicas) < max(2, self._settings.min_in_sync)
+            is_endangered = not is_complete and len(shard.replicas) < max(2, view.min_in_sync)
             if len(changes.shards) >= limit and not (urgent or is_endangered):
                 continue
             step = urgent or next_step(shard, target, self.wanted(number), backfilled, view.special)

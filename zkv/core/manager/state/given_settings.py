@@ -5,6 +5,8 @@ that can be changed. Its variable is meant to stay set, and must not undo `zkv a
 therefore records the values that managers were given, and the variable applies a `LIVE` setting only if its value
 differs from that record. A state may lack that record, for example if it was recovered from the nodes.
 
+A given `min_in_sync` needs no `--amend` if none has been chosen or given before, as in a cluster of an earlier release.
+
 A process amends a setting only until it has seen its value stored. In a rolling restart, a standby that still has the
 former values therefore does not bring them back when it takes over.
 """
@@ -12,6 +14,7 @@ former values therefore does not bring them back when it takes over.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -120,7 +123,13 @@ class GivenSettings:
         return replace(settings, nodes=int(value)) if name == "nodes" else settings.amended({name: value})
 
     def _amend(self, pending: frozenset[str], stored: StoredState) -> StoredState:
-        for name in sorted(pending, key=lambda name: (name == "nodes", name)):  # fewer nodes may need fewer replicas
+        if self._is_first_choice(stored):
+            with suppress(SettingError):  # `explain` reports it
+                stored = stored.intending(self._changed(stored.intended, "min_in_sync"))
+        names = sorted(pending, key=lambda name: (name == "nodes", name))  # fewer nodes may need fewer replicas
+        if "min_in_sync" in pending:
+            names.append("min_in_sync")  # a higher value may need more replicas first
+        for name in names:
             if self._obstacle(name, stored) is None:
                 stored = stored.intending(self._changed(stored.intended, name))
         # A value that is kept out for lack of a record is recorded too, or the next start would take it for a new one.
@@ -130,4 +139,10 @@ class GivenSettings:
             for name, value in self._values.items()
             if name in kept_out or (name in CHANGEABLE and value == getattr(stored.intended, name))
         }
+        if "min_in_sync" in self._config.given and "min_in_sync" not in self._values:
+            recorded["min_in_sync"] = self._config.cluster.min_in_sync  # or a restart without --keep would apply it
         return replace(stored, given={**(stored.given or {}), **recorded})
+
+    def _is_first_choice(self, stored: StoredState) -> bool:
+        was_chosen = stored.settings.min_in_sync != 0 or "min_in_sync" in (stored.given or {})
+        return "min_in_sync" in self._values and not was_chosen

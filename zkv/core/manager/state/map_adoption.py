@@ -240,7 +240,11 @@ def with_live_settings(settings: ClusterSettings, join: Join | None) -> ClusterS
     if join is None or not join.settings:
         return settings
     theirs = ClusterSettings.from_wire(join.settings)
-    return settings.amended({name: getattr(theirs, name) for name in LIVE})
+    changes = {name: getattr(theirs, name) for name in LIVE}
+    if theirs.min_in_sync == settings.min_in_sync:
+        return settings.amended(changes)
+    chosen = cluster_version.chosen_settings(join.settings).min_in_sync
+    return settings.amended(changes | {"min_in_sync": min(chosen, settings.replicas)})
 
 
 def _is_abandoned(state: ClusterState) -> bool:

@@ -144,7 +144,9 @@ def _changed_pages(stored: StoredState, persist: Persist) -> dict[str, Any]:
         "cluster": {
             "format": FORMAT,
             "id": stored.cluster,
-            "settings": stored.settings.to_wire(),
+            # The previous release rejects a `min_in_sync` of 0.
+            "settings": stored.settings.to_wire() | {"min_in_sync": stored.settings.min_in_sync or 1},
+            "is_min_in_sync_chosen": stored.settings.min_in_sync != 0,
             "version": map.version,
             "line": list(map.timelines),
             "layout": stored.layout,
@@ -214,6 +216,8 @@ def _read(pages: Pages) -> StoredState:
         )
     anchor = about.get("anchor")
     settings = ClusterSettings.from_wire(about["settings"])
+    if not about.get("is_min_in_sync_chosen"):
+        settings = ClusterSettings.from_wire(old_formats.chosen_settings(about["settings"]))
     shard_count = settings.shards if about["version"] else 0  # a cluster has no shards until it has formed
     firsts = range(0, shard_count, PAGE_SHARDS)
     shards = [shard for first in firsts for shard in ShardMap.from_wire(body(f"shards/{first // PAGE_SHARDS}")).shards]

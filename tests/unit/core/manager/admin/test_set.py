@@ -16,7 +16,7 @@ def test_change_is_stored_before_the_reply_and_survives_a_restart():
     harness = ManagerHarness()
     effects = harness.step([harness.frame(wire.ADMIN, "F", ["set", {"memory_limit_bytes": MIB}], cluster=0)])
     assert [type(effect) for effect in effects if isinstance(effect, Persist | Send)] == [Persist, Send]
-    assert harness.admin("set", eviction="lru") == {"memory_limit_bytes": MIB, "eviction": "lru"}
+    assert harness.admin("set", eviction="lru") == {"memory_limit_bytes": MIB, "eviction": "lru", "min_in_sync": 2}
     harness.start_manager(2)
     assert (harness.manager.settings.memory_limit_bytes, harness.manager.settings.eviction) == (MIB, "lru")
 
@@ -47,9 +47,9 @@ def test_invalid_command_changes_nothing(changes):
 
 def test_status_says_which_nodes_have_applied_a_change():
     harness = ManagerHarness("ABC")
-    old = harness.manager.settings
+    old = harness.manager.state.shared_settings
     harness.admin("set", eviction="lru")
-    new = harness.manager.settings
+    new = harness.manager.state.shared_settings
     release = [__version__, [], "", [], None]
     harness.request(wire.HELLO, "A", [*release, [new.live_fingerprint, MIB]])
     harness.request(wire.HELLO, "B", [*release, [old.live_fingerprint, None]])
