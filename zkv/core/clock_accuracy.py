@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 FAST_MS: Final = 100.0
-"""An exchange that takes no longer is used at once. Locks and reads at backups allow for an error of this size."""
+"""An exchange that takes no longer is used at once. Reads at backups allow for an error of this size."""
 PATIENCE_MS: Final = 2000.0
 """How long a process tries for a fast exchange before it concludes that its link is slow."""
 SLOW_MS: Final = 500.0
@@ -31,6 +31,15 @@ def is_accurate(exchange_ms: float, waited_ms: float, round_trip_ms: float) -> b
     """Return whether to use an exchange that took `exchange_ms`, `waited_ms` after the first one that gave a time."""
     allowed_ms = FAST_MS if waited_ms < PATIENCE_MS else SLOW_MS
     return exchange_ms <= round_trip_ms + allowed_ms
+
+
+def max_jump_ms(round_trip_ms: float) -> float:
+    """Return how far cluster time can jump ahead at a node, or from one node to another, although all clocks work.
+
+    A node may have started behind its manager by the slowest exchange that is accepted. The manager may be behind other
+    nodes by a lag that it cannot tell from the delay of their heartbeats.
+    """
+    return (round_trip_ms + SLOW_MS) + (round_trip_ms + MAX_LAG_MS)
 
 
 def describe_slow_link(peer: str, exchange_ms: float) -> str:

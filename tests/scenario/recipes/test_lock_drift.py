@@ -45,8 +45,25 @@ async def test_rule_29_client_with_a_fast_clock_waits_for_the_end_of_a_lock(part
     while first.held:
         assert not taken_s
         await asyncio.sleep(ttl_s / 100)
-    await asyncio.sleep(0.2 + ttl_s / 20)
-    assert taken_s[0] - began_s == pytest.approx(ttl_s, abs=0.2 + ttl_s / 20)
+    allowance_s = 0.75 / (1 + MARGIN) if is_cluster_fast else 0.0  # only a new lock object relies on cluster time
+    await asyncio.sleep(allowance_s + 0.2 + ttl_s / 20)
+    assert taken_s[0] - began_s == pytest.approx(ttl_s + allowance_s, abs=0.2 + ttl_s / 20)
+
+
+@pytest.mark.parametrize("ttl_s", [0.3, 1.5])
+@with_margin
+async def test_lock_outlasts_the_jump_of_a_node_that_started_on_a_slow_link(part, ttl_s):
+    for process in (current_host(), part.sim.manager, *part.sim.nodes.values()):
+        set_rate(part, process, 1.0)
+    first = part.kv.lock("report", ttl_s)
+    await first.acquire()
+    for node in part.sim.nodes.values():
+        clock = node.core.state.clock
+        clock.catch_up(clock.at(node.now_ms()) + 740, node.now_ms())
+    while first.held:
+        with pytest.raises(TimedOut):
+            await part.kv.lock("report").acquire(0)
+        await asyncio.sleep(0.01)
 
 
 @with_margin

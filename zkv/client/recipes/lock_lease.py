@@ -8,8 +8,8 @@ holder's `ttl_s` ago. By then the holder's own count has run out, so `held` is n
 leases of Gray & Cheriton, SOSP 1989). A client learns the age of a version in one of two ways:
 
 - It has observed the version for that long by its own clock.
-- It reads the age from the lock's stamp (`zkv.client.recipes.lock_stamp`). This assumes that cluster time jumps ahead
-  by at most 0.1 s, and delays the takeover by that time.
+- It reads the age from the lock's stamp (`zkv.client.recipes.lock_stamp`). It subtracts the largest jump of cluster
+  time that nodes accept (`clock_accuracy.max_jump_ms`), so a client that arrives late takes over that much later.
 
 Either clock may run faster than the holder's, so the client that takes over adds the cluster's `drift_margin` to
 `ttl_s` (SAFETY 29). The holder subtracts nothing, and so has all of a short `ttl_s` for its work and its renewal.

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any, Final, NamedTuple
 
-from zkv.client.plans import ClientIdentity, Step
+from zkv.client.plans import FullClient, Step
 from zkv.client.recipes.raw_ops import raw_plan
 from zkv.core import operations
 from zkv.core.client.calls import OpResult
@@ -23,8 +23,6 @@ STAMP_PREFIX: Final = "zkv:held:"
 """This has the same length as the lock prefix, so that every valid lock name gives a valid stamp key."""
 STAMP_TTL_MS: Final = 400 * 86_400_000
 """The time to live of a stamp, long enough for a yearly job. Clients of all versions must agree on it."""
-SKEW_S: Final = 0.1
-"""How far cluster time may jump ahead when another node becomes the stamp's primary."""
 
 
 class StampReading(NamedTuple):
@@ -33,13 +31,13 @@ class StampReading(NamedTuple):
     version: int
     """The version of the stamp's own key."""
     age_s: float | None
-    """The least cluster time for which the lock has been unchanged. None if its current version has no stamp."""
+    """The least time for which the lock has been unchanged. None if its current version has no stamp."""
 
 
 class LockStamp:
     """The stamp of the lock `name`. The argument `state` of its methods comes from `LockRecord.state`."""
 
-    def __init__(self, client: ClientIdentity, name: str) -> None:
+    def __init__(self, client: FullClient, name: str) -> None:
         self._client = client
         self._key = STAMP_PREFIX + name
 
@@ -51,7 +49,8 @@ class LockStamp:
         stamp, left = found
         if stamp.value != state or left.version != stamp.version or (left.value or 0) <= 0:
             return StampReading(stamp.version, None)
-        return StampReading(stamp.version, (STAMP_TTL_MS - left.value) / 1000 - SKEW_S)
+        jump_s = self._client._shared_state().max_time_jump_ms() / 1000
+        return StampReading(stamp.version, (STAMP_TTL_MS - left.value) / 1000 - jump_s)
 
     def write(
         self, state: str, timeout_s: float, *, age_s: float = 0.0, if_version: int | None = None

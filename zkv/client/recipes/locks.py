@@ -114,7 +114,8 @@ class LockOperations(LockLease):
 
         Wait up to `timeout_s` seconds, by default the client's timeout. With `timeout_s=0`, make a single attempt. The
         call also waits for other threads or tasks that share this object. If the holder has crashed, the lock becomes
-        free once the holder's `ttl_s`, plus the cluster's drift margin, has passed since its last renewal.
+        free once the holder's `ttl_s`, plus the cluster's drift margin, has passed since its last renewal. A
+        call that begins only then may have to wait for up to 0.75 s more, which allows for the error of cluster time.
 
         Raises TimedOut if the lock does not become free in time, and UsageError if the caller already holds it.
 
