@@ -12,7 +12,6 @@
     fitting         leaves out the attributes of objects where they would make a write too large
     plan_fitting    does that to a plan before it is sent
     current_map     keeps the plans that depend on a shard map from reaching another cluster
-    cursors         remembers for which number of shards `keys_page` has returned a cursor
     cached_reads    answers reads from the client's memory
     namespaces      adds the namespace prefix to keys, and strips it from replies
     pipelines       queues operations and sends them together

@@ -1,5 +1,7 @@
 """A namespace in braces works like any other, but uses only one shard."""
 
+from functools import partial
+
 import pytest
 import redis
 from celery import Celery
@@ -8,6 +10,7 @@ from kombu import Connection
 from tests.process.support import STEADY, WAIT_S, cluster_of_module, succeed
 from zkv import AccessDenied, Client, LocalCluster, TimedOut
 from zkv.client import key_listing
+from zkv.client.current_map import with_map
 from zkv.client.recipes.queues.listing import list_queues
 from zkv.core import operations
 from zkv.core.client.routing import Router
@@ -48,7 +51,7 @@ def asked(shop, monkeypatch):
 
 def test_pages_of_keys_continue_one_scan_and_repeat_no_key(shop, monkeypatch):
     monkeypatch.setattr(key_listing, "LARGE_SHARD_KEYS", 1)
-    monkeypatch.setattr(key_listing, "SHARD_PLACES", 128)  # so that cursors go far back
+    monkeypatch.setattr(key_listing, "MAX_STRIDE", 2**45)  # so that cursors go far back
     ids, page_plan = set(), key_listing.page_plan
     monkeypatch.setattr(key_listing, "page_plan", lambda *arguments: ids.add(arguments[4]) or page_plan(*arguments))
     shop.mput(items := {f"key{number}": number for number in range(5000)})
@@ -73,10 +76,15 @@ def test_listing_returns_empty_pages_while_the_node_sorts(shop, monkeypatch):
     shop.flush()
 
 
+def page_at(kv, place, shard_map):
+    return key_listing.page_from_place(kv, shard_map, "", place, 1000, None)
+
+
 def test_evenly_spaced_cursors_lead_to_different_keys(shop):
     """RANDOMKEY begins at a random cursor, and must be able to reach every key."""
     shop.mput({f"key{number}": number for number in range(200)})
-    pages = [shop.keys_page(cursor=quarter * 2**key_listing.CURSOR_BITS // 4) for quarter in range(4)]
+    places = [quarter * 2**key_listing.CURSOR_BITS // 4 for quarter in range(4)]
+    pages = [shop._run(with_map(partial(page_at, shop, place))) for place in places]
     assert [round(len(keys) / 50) for keys, _ in pages] == [4, 3, 2, 1]
 
 

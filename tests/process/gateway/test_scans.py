@@ -55,7 +55,7 @@ def test_scan_selects_by_pattern_and_type(ask, kv):
     assert scanned(ask, "scan", options=("match", "a*", "type", "STRING", "count", 1)) == [b"a1", b"a2"]
     assert scanned(ask, "scan", options=("type", "zset")) == [b"a3"]
     assert scanned(ask, "scan", options=("type", "none")) == []
-    assert ask("scan", 2**64 - 1)[0].isdigit()
+    assert error_of(ask("scan", 2**64 - 1)).startswith("ERR the cursor ")
     assert error_of(ask("scan", 2**64)) == "ERR invalid cursor"
     assert error_of(ask("scan", 0, "count", 0)) == error_of(ask("scan", 0, "match")) == "ERR syntax error"
 

@@ -7,11 +7,13 @@ import pytest
 from tests.scenario.transactions.test_group_commit import Idle
 from tests.support.hosts import on_host
 from zkv.client import key_listing
+from zkv.client.for_gateway import keys_from as keys_from_place
 from zkv.client.namespaces import stored_key
 from zkv.core.node.serving import scan
 from zkv.core.node.serving.handlers import multi_shard_scans
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import scan_hash_of, shard_of
+from zkv.errors import UsageError
 from zkv.gateway.commands.scans import _size
 
 SHARDS = 3
@@ -27,7 +29,7 @@ def compared(monkeypatch):
         (scan, "SORTED_AT_ONCE", 10),
         (multi_shard_scans, "SMALL_SCAN_KEYS", 10),
         (key_listing, "LARGE_SHARD_KEYS", 1),
-        (key_listing, "SHARD_PLACES", 64),  # so that cursors go far back
+        (key_listing, "MAX_STRIDE", 2**44),  # so that cursors go far back
     ):
         monkeypatch.setattr(module, name, value)
     seen, matching = [], scan.matching
@@ -64,13 +66,22 @@ async def test_paging_compares_each_key_once_and_its_cursors_name_a_shard_and_a_
         assert len(listed) == len(compared) == len(KEYS)
 
 
-@pytest.mark.parametrize("cursor", [1, 2**50 + 12345, 2**51, 2**52 - 2**47 - 1])
+@pytest.mark.parametrize("cursor", [1, 2**50 + 12345, 2**51, 2**52 - 2**47 - 2**44 + 7])
 @in_cluster
-async def test_paging_continues_from_any_cursor(part, compared, cursor):
+async def test_paging_continues_from_any_place(part, compared, cursor):
     async with part.new_client(hedge=False, timeout_s=10) as kv:
         await kv.mput(dict.fromkeys(KEYS, 1))
-        listed = [key async for keys, _ in pages_from(kv, cursor) for key in keys]
+        listed, following = await keys_from_place(kv, "", cursor, 20)
+        if following:
+            listed += [key async for keys, _ in pages_from(kv, following) for key in keys]
         assert sorted(listed) == sorted(keys_from(kv, cursor))
+
+
+@pytest.mark.parametrize("cursor", [1, 2**50 + 12345, 2**52 // SHARDS, 2**52 // 5 * 2])
+@in_cluster
+async def test_cursor_without_the_number_of_shards_is_refused(part, cursor):
+    with pytest.raises(UsageError):
+        await part.kv.keys_page("", cursor)
 
 
 @in_cluster

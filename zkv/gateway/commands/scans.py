@@ -201,7 +201,7 @@ async def _sample(kv: AsyncClient, prefix: Name) -> tuple[list[bytes], float]:
     passed = 0
     names: dict[bytes, None] = {}
     while passed < _BYTES_KEYS and len(names) < _SAMPLED_KEYS:
-        keys, following = await kv.keys_page(prefix, cursor, _SAMPLED_KEYS)
+        keys, following = await for_gateway.keys_from(kv, prefix, cursor, _SAMPLED_KEYS)
         names |= dict.fromkeys(_visible(keys))
         passed += (following or _BYTES_KEYS) - cursor
         cursor = following

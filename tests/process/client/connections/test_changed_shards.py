@@ -12,7 +12,7 @@ import pytest
 
 from tests.process.support import STEADY, WAIT_S, environment, eventually
 from tests.support.gateway import OK, RawClient, Typed, gateway_in_thread
-from zkv import AsyncClient, Client, LocalCluster, TimedOut, WatchLost
+from zkv import AsyncClient, Client, LocalCluster, TimedOut, UsageError, WatchLost
 
 pytestmark = pytest.mark.process
 KEYS = [f"key{number}" for number in range(10_000)]
@@ -65,7 +65,9 @@ def add_one(tx):
 def test_first_call_of_an_idle_client_uses_the_new_shards(site):
     kv, cached, idle = site.client(), site.client(read="cached"), [site.client() for _ in range(8)]
     kv.mput(dict.fromkeys(KEYS, 1))
-    listed, cursor = kv.keys_page("key", limit=10)
+    lister, late_lister = site.client(), site.client()
+    _, old_cursor = lister.keys_page("key", limit=10)
+    late_lister.count()
     loop, tasks = site.enter(asyncio.Runner()), AsyncClient(site.manager, timeout_s=WAIT_S)
     loop.run(tasks.mget(FEW))
     site.change()
@@ -75,9 +77,12 @@ def test_first_call_of_an_idle_client_uses_the_new_shards(site):
             await asyncio.gather(*(tasks.mput({f"a{at}": 1, f"b{at}": 1}, atomic=True) for at in range(100)))
 
     loop.run(write_together())
+    with pytest.raises(UsageError):
+        lister.keys_page("key", old_cursor)
+    listed, cursor = kv.keys_page("key", limit=10)
     assert cursor
     while cursor:
-        page, cursor = kv.keys_page("key", cursor)
+        page, cursor = late_lister.keys_page("key", cursor)
         listed += page
     assert set(listed) == set(idle.pop().keys("key")) == set(KEYS)
     assert idle.pop().count("key") == len(KEYS)

@@ -237,3 +237,22 @@ def test_blocked_commands_of_a_gateway_outlast_a_restart_and_a_restore(start, po
         with with_option(tmp_path, start):
             find_cluster()
             assert_each_is_served_once(b"3-1")
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_scan_survives_a_restart_but_not_a_restore(start, connect, tmp_path, is_restored):
+    keys = [f"key{number}" for number in range(40_000)]
+    with connect() as kv:
+        with start():
+            kv.mput(dict.fromkeys(keys, "old"))
+        shutil.copytree(tmp_path / "data", tmp_path / "backup")
+        with start():
+            kv.mput(dict.fromkeys(keys, "new"))
+            entries = kv.scan()
+            assert next(entries).value == "new"
+        if is_restored:
+            with with_option(tmp_path, start), pytest.raises(Unavailable, match="restored"):
+                assert all(entry.value == "new" for entry in entries)
+        else:
+            with start():
+                assert [entry.value for entry in entries] == ["new"] * (len(keys) - 1)
