@@ -7,7 +7,7 @@ whose clients are killed and interrupted, and the reads that clients answer from
 \b
     python experiments/soak/campaign.py                 ten minutes
     python experiments/soak/campaign.py --quick         half a minute
-    python experiments/soak/campaign.py --minutes 60 --secure
+    python experiments/soak/campaign.py --minutes 60
 
 Exit status 1 if a guarantee was violated, or if a run of five minutes or more had no cache hits.
 """
@@ -41,12 +41,11 @@ def expected_s(minutes: float, quick: bool, **_: object) -> float:
 @click.option("--quick", is_flag=True, help="Half a minute.")
 @click.option("--seed", type=int, help="Seed for the faults and the load; random by default.")
 @click.option("--per-s", default=100.0, show_default=True, help="Calls per second; more saturate two cores.")
-@click.option("--secure", is_flag=True, help="Give the clusters a secret.")
 @announced(expected_s, has_own_progress=True)
-def main(minutes: float, quick: bool, seed: int | None, per_s: float, secure: bool) -> None:
-    figures = run_chaos_test(QUICK_MINUTES if quick else minutes, seed, per_s, secure=secure)
+def main(minutes: float, quick: bool, seed: int | None, per_s: float) -> None:
+    figures = run_chaos_test(QUICK_MINUTES if quick else minutes, seed, per_s)
     click.echo(format_report(figures))
-    record("campaign", quick=quick, secure=secure, **figures)
+    record("campaign", quick=quick, **figures)
     sys.exit(1 if figures["violations"] else 0)
 
 

@@ -3,8 +3,8 @@
 The nemesis kills, pauses and partitions nodes and the manager, and adds and drains nodes. It also deletes the manager's
 state, truncates it, or replaces it with an old copy or with the state of another cluster.
 
-zkv's guarantees hold as long as one in-sync replica of each shard survives. Nodes are therefore killed only if,
-according to the current shard map, each shard keeps a replica on a healthy node.
+If the cluster has a data directory, any nodes may be killed, and at times all of them are. Otherwise nodes are killed
+only if, according to the current shard map, each shard keeps a replica on a healthy node.
 """
 
 from __future__ import annotations
@@ -35,6 +35,11 @@ HEALING_S: Final = 4.0
 """How long the manager is left alone after an outage, including its startup, because only it can heal the cluster."""
 
 
+def data_dir_of(run_dir: Path) -> Path:
+    """Return where a cluster of the chaos test keeps its data."""
+    return run_dir.with_name(f"{run_dir.name}-data")
+
+
 class Nemesis:
     """Injects one fault after another into a cluster. The caller must call `step` frequently."""
 
@@ -50,11 +55,12 @@ class Nemesis:
         """Prepare the faults.
 
         The manager state of the cluster `other` may briefly replace that of `cluster`. With `kills_only`, the only
-        fault is to kill one node, at longer intervals.
+        fault is to kill one node, at longer intervals. Otherwise the data must be where `data_dir_of` says.
         """
         self.cluster = cluster
         self.other = other
-        self._state = cluster.run_dir / "state"
+        self._is_stored = data_dir_of(cluster.run_dir).exists()
+        self._state = data_dir_of(cluster.run_dir) / MANAGER
         self._copy = cluster.run_dir / "old-state"
         """An older copy of the manager's state."""
         self.name = name
@@ -81,6 +87,7 @@ class Nemesis:
                 kill,
                 kill,
                 self._kill_two,
+                self._kill_all,
                 self._pause,
                 self._pause,
                 self._isolate,
@@ -163,7 +170,7 @@ class Nemesis:
         if len(up) <= count:
             return
         victims = self.rng.sample(up, count)
-        if self._may_lose(victims):
+        if self._is_stored or self._may_lose(victims):
             self.cluster.kill(*victims)
             self._record_fault("kills" if count == 1 else "kills of two at once", *victims)
 
@@ -172,6 +179,11 @@ class Nemesis:
 
     def _kill_two(self) -> None:
         self._kill(2)
+
+    def _kill_all(self) -> None:
+        if victims := self._up():
+            self.cluster.kill(*victims)
+            self._record_fault("kills of all nodes", *victims)
 
     def _disrupt_for(self, names: list[str], after_s: float, undo: Callable[[], None]) -> None:
         self._disrupted.update(names)
@@ -315,7 +327,7 @@ class Nemesis:
         if self.other is None or MANAGER in self._disrupted or len(self._up()) < self._nodes:
             return
         self._back_up()
-        source = self.other.run_dir / "state"
+        source = data_dir_of(self.other.run_dir) / MANAGER
         self._replace_state(lambda: self._install_state(source))
         self._record_fault("managers of another cluster")
         self._disrupt_manager_for(1.5, lambda: self._replace_state(lambda: self._install_state(self._copy)))

@@ -8,8 +8,9 @@ nodes are killed. The main cluster also holds a bank, and a warehouse of ranges,
 clients run transactions, and are killed, paused and interrupted. In one further process, a crowd of 96 tasks or
 threads shares a counter and a lock. In another, which is killed and paused, the twelve workers of three consumer groups
 handle the entries of a stream. Redis clients use the main cluster through two gateways, which are killed too.
-If the clusters have a secret, these clients use TLS, and log in as a user that may write and one that may only read.
-Two more clients, which are paused too, read from their caches while the other one writes.
+These clients use TLS, and log in as a user that may write and one that may only read. Two more clients, which are
+paused too, read from their caches while the other one writes. All clusters have a data directory and the default
+settings that come with it: each write is on disk, and the connections need a secret.
 
 Every operation is recorded with its start and end times, and the history is checked at the end as in the simulator:
 
@@ -52,7 +53,7 @@ from tests.chaos.gateways.crew import GATEWAY_KILLS, GatewayCrew
 from tests.chaos.groups.crew import GroupCrew
 from tests.chaos.history_export import write_history
 from tests.chaos.load import AsyncLoader, Loader, ThreadsLoader
-from tests.chaos.nemesis import Nemesis
+from tests.chaos.nemesis import Nemesis, data_dir_of
 from tests.chaos.outages import Fault, outages
 from tests.chaos.processes import TIMEOUT_S, WorkerJob, WorkerPool, WorkerReport
 from tests.chaos.recorder import HITS, Recorder, RecordingClient
@@ -93,9 +94,8 @@ REPORTED_WAITS: Final = 5
 class ChaosTest:
     """One chaos test. Call `run`, then `figures`, and optionally `write_history` and `write_fault_log`."""
 
-    def __init__(self, directory: Path, seconds: float, seed: int, per_s: float, *, secure: bool = False) -> None:
+    def __init__(self, directory: Path, seconds: float, seed: int, per_s: float) -> None:
         self.directory = directory
-        self.secure = secure
         self.seconds = seconds
         self.seed = seed
         self.per_s = per_s
@@ -206,12 +206,15 @@ class ChaosTest:
             )
 
     def _clusters(self, stack: ExitStack) -> list[LocalCluster]:
-        access: dict[str, Any] = {"secret": stack.enter_context(_shared_secret(self.directory))} if self.secure else {}
+        secret = stack.enter_context(_shared_secret(self.directory))
 
         def started(name: str, nodes: int, replicas: int, **settings: Any) -> LocalCluster:
             run_dir = self.directory / f"{name}-cluster"
+            data_dir = data_dir_of(run_dir)
             return stack.enter_context(
-                LocalCluster(nodes, replicas, run_dir=run_dir, respawn=True, **access | settings)
+                LocalCluster(
+                    nodes, replicas, run_dir=run_dir, data_dir=data_dir, secret=secret, respawn=True, **settings
+                )
             )
 
         return [
@@ -228,8 +231,7 @@ class ChaosTest:
         )
 
     def _gateway_crew(self, processes: WorkerPool, main: LocalCluster) -> GatewayCrew:
-        if self.secure:
-            self.gateway_access = secure_access(main, self.directory)
+        self.gateway_access = secure_access(main, self.directory)
         job = self._member_job("redis", main, self.gateway_records, REDIS_SHARE)
         return GatewayCrew(processes, job, self.gateway_access)
 
