@@ -82,8 +82,8 @@ FAULTS: Final = {
     "partition of a primary": "network partition",
 }
 DEPLOYMENTS: Final = {
+    "process": "durability `process`",
     "memory": "no WAL",
-    "disk": "durability `disk`",
     "secret": "a [secret](operating/security.md)",
     "one node": "one node with one replica",
 }
@@ -233,11 +233,11 @@ def resharding() -> str:
 def deployments() -> str:
     per_s = recorded("deployments")[-1]["per_s"]
     rows = [[name, *(relative(per_s[call], side, "reference") for call in per_s)] for side, name in DEPLOYMENTS.items()]
-    put, transaction = (relative(per_s[call], "disk", "etcd") for call in ("put", "two-shards"))
+    put, transaction = (relative(per_s[call], "reference", "etcd") for call in ("put", "two-shards"))
     return f"{table(['change', *(CALLS[call] for call in per_s)], rows)}\n\n" + paragraph(
-        f"With `disk`, zkv reaches {put} times the rate of three etcd members for puts, and {transaction} times for "
-        "these transactions. etcd acknowledges a write when two members have synced it to disk, and zkv when all three "
-        "replicas have."
+        f"Without any change, zkv reaches {put} times the rate of three etcd members for puts, and {transaction} "
+        "times for these transactions. etcd acknowledges a write when two members have synced it to disk, and zkv when "
+        "all three replicas have."
     )
 
 
@@ -553,8 +553,9 @@ def headline() -> str:
         return f"[{text}](docs/benchmarks.md#{section})"
 
     caption = (
-        f"In these {link('everyday calls', 'everyday-calls')}, both stores log each write and wait for three copies. "
-        "Redis is called through redis-py. The rates are those of one caller. The last two columns divide the rate of "
+        f"In these {link('everyday calls', 'everyday-calls')}, both stores sync each write to disk and wait for three "
+        "copies. Redis has `appendfsync always`, and is called through redis-py. Neither store encrypts. "
+        "The rates are those of one caller. The last two columns divide the rate of "
         "zkv by that of Redis, so zkv is faster where the figure is above 1. With many asyncio tasks, zkv's client "
         "sends small calls together, which helps `get` and `put` most."
     )

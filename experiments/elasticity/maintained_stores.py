@@ -15,6 +15,7 @@ import redis
 
 from experiments.memory.bulk import stores
 from experiments.memory.bulk.stores import EMPTY_BYTES, LIMIT_S, SCORES, wait_until
+from experiments.shared.clusters import UNSYNCED
 from experiments.shared.healing import REPORT_S
 from experiments.shared.record import ROOT
 from experiments.shared.redis_servers import PROGRAM
@@ -32,7 +33,9 @@ class Zkv:
 
     def __init__(self, stack: ExitStack, shards: int) -> None:
         self._directory = Path(stack.enter_context(TemporaryDirectory(prefix="zkv-maintenance-")))
-        self._cluster = stack.enter_context(LocalCluster(3, data_dir=self._directory / "data", shards=shards, **TIMERS))
+        self._cluster = stack.enter_context(
+            LocalCluster(3, data_dir=self._directory / "data", shards=shards, **TIMERS, **UNSYNCED)
+        )
         self._kv = stack.enter_context(self._cluster.client(timeout_s=120))
         self.address = self._cluster.manager
         self._cluster.wait_healthy(LIMIT_S)

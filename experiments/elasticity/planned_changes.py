@@ -35,6 +35,7 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.memory.bulk.other_client import CallsBetween, Load, other_client
 from experiments.memory.bulk.stores import LIMIT_S, wait_until
+from experiments.shared.clusters import UNSYNCED
 from experiments.shared.filling import fill
 from experiments.shared.healing import LOOK_S, REPORT_S, Meter
 from experiments.shared.progress import announced
@@ -112,7 +113,7 @@ class Trial:
 def main(keys: int, callers: int) -> None:
     with (
         TemporaryDirectory(prefix="zkv-planned-") as directory,
-        LocalCluster(3, data_dir=Path(directory) / "data", start_timeout_s=LIMIT_S) as cluster,
+        LocalCluster(3, data_dir=Path(directory) / "data", start_timeout_s=LIMIT_S, **UNSYNCED) as cluster,
         AdminLink(cluster.manager, timeout_s=30) as link,
     ):
         with cluster.client(timeout_s=120) as kv:

@@ -45,7 +45,8 @@ def launch(run_dir: str, *arguments: str) -> bool:
 
 def start(run_dir: str, shards: int) -> Client:
     """Start the cluster, and return a client."""
-    if not launch(run_dir, "start", "--nodes", "3", "--shards", str(shards), "--port", "0", "--detach"):
+    options = ["--nodes", "3", "--shards", str(shards), "--port", "0", "--durability", "process", "--insecure"]
+    if not launch(run_dir, "start", *options, "--detach"):
         sys.exit(1)
     return Client(RunDir(Path(run_dir)).read()["manager"]["endpoint"], timeout_s=60)
 

@@ -10,7 +10,8 @@ trials    Each trial injects one fault into a new cluster under load, and then r
           gap between two acknowledged writes of the first writer. Trials without a fault give a baseline.
 
 For partitions, each process runs in a network namespace and the victim's port is removed from the bridge. This needs
-root and iproute2; without them, partitions are skipped.
+root and iproute2; without them, partitions are skipped. The trials without a partition have each write on disk, and all
+other clusters keep their data in memory.
 
 \b
     python experiments/failures/failover.py
@@ -37,12 +38,13 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.failures.timeline import NODES, REPLICAS, Cluster, Settings, timeline
+from experiments.shared.clusters import stored_cluster
 from experiments.shared.progress import announced, progress
 from experiments.shared.record import experiment, record
 from tests.support.load import Written
 from tests.support.measuring import percentile
 from tests.support.namespaces import CLIENTS, MANAGER, NamespacedCluster, Network, missing
-from zkv import Client, LocalCluster, ZkvError
+from zkv import Client, ZkvError
 from zkv.core.shardmap import shard_of
 from zkv.runtime.client.admin_link import AdminLink
 
@@ -129,7 +131,7 @@ def trial(series: Series, *, faulty: bool, network: Network | None) -> Trial:
             stack.enter_context(network.entered(CLIENTS))
             cluster = stack.enter_context(NamespacedCluster(network, NODES, REPLICAS))
         else:
-            cluster = stack.enter_context(LocalCluster(NODES, REPLICAS))
+            cluster = stack.enter_context(stored_cluster(NODES, REPLICAS))
         victim = "server2"
         held = keys_held_by(cluster.manager, victim, prefix="held")
         writers = [

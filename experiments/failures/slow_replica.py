@@ -62,7 +62,9 @@ def cluster() -> Iterator[tuple[str, Slowness, int]]:
             where = ["--bind", f"tcp://{HOST}:0"]
             if number == 1:
                 where = ["--bind", f"tcp://{HOST}:{port}", "--advertise", slowness.endpoint]
-            command = python_command("zkv.cli.node", "--name", f"server{number}", "--manager", manager, *where)
+            command = python_command(
+                "zkv.cli.node", "--name", f"server{number}", "--manager", manager, "--in-memory", *where
+            )
             process, _ = children.start_ready(f"server{number}", command)
             pids.append(process.pid)
         with AdminLink(manager, timeout_s=10) as link:

@@ -35,6 +35,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.gateway.processes import start_gateway
+from experiments.shared.clusters import UNSYNCED
 from experiments.shared.progress import announced, steps
 from experiments.shared.record import ROOT
 from tests.support.processes import Children, free_ports
@@ -95,7 +96,7 @@ def gateway_server(children: Children, nodes: int, hold: str = "auto") -> Iterat
     def start() -> LocalCluster:
         data_dir = children.directory / "data"
         return clusters.enter_context(
-            LocalCluster(nodes, shards=SHARDS, port=manager_port, data_dir=data_dir, manager_restart=False)
+            LocalCluster(nodes, shards=SHARDS, port=manager_port, data_dir=data_dir, manager_restart=False, **UNSYNCED)
         )
 
     @contextmanager

@@ -28,6 +28,7 @@ from typing import Any, Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.clusters import UNSYNCED
 from experiments.shared.filling import fill, key_of, value_of
 from experiments.shared.percentiles import MIN_RUN_S
 from experiments.shared.progress import announced
@@ -97,7 +98,7 @@ async def measure(manager: str, directory: Path, keys: int, think_ms: float) -> 
 def main(keys: int, think_ms: float) -> None:
     with (
         tempfile.TemporaryDirectory(prefix="zkv-backup-") as top,
-        LocalCluster(3, 2, data_dir=f"{top}/data") as cluster,
+        LocalCluster(3, 2, data_dir=f"{top}/data", **UNSYNCED) as cluster,
     ):
         with cluster.client(timeout_s=30) as kv:
             fill(kv, range(keys), VALUE_BYTES)

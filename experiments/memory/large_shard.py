@@ -119,6 +119,7 @@ class Testbed:
         command = [sys.executable, str(Path(__file__).with_name("timed_node.py"))]
         command += ["--steps", str(directory / f"{name}.steps"), "--data-dir", str(directory / name)]
         command += ["--shard", str(SHARD), "--name", name, "--manager", self._manager, "--bind", f"tcp://{HOST}:0"]
+        command += ["--durability", "process", "--insecure"]
         self._nodes[name] = self._children.start(name, command)
 
     def run(self, name: str, kv: Client) -> Phase:

@@ -208,6 +208,7 @@ def pauses(keys: int, seconds: float, *, default_collector: bool) -> dict[str, A
             "--pauses",
             str(file),
             *(["--default-collector"] if default_collector else []),
+            "--in-memory",
             "--name",
             "server1",
             "--manager",

@@ -46,17 +46,20 @@ def versions(program: str = PROGRAM) -> dict[str, str]:
 
 
 def start_redis(
-    children: Children, replicas: int = 0, *, tls: bool = False, append_only: bool = False, program: str = PROGRAM
+    children: Children, replicas: int = 0, *, tls: bool = False, appendfsync: str = "", program: str = PROGRAM
 ) -> int:
     """Start one Redis server with this many replicas. Return its port once the replicas are connected.
 
-    `tls` encrypts all connections. `append_only` logs each write before its reply, and syncs the log every second.
+    `tls` encrypts all connections. `appendfsync` turns the append-only file on, and is "always" or "everysec".
     """
     import redis
 
     ports = free_ports(1 + replicas)
     shared = ["--bind", HOST, "--save", "", "--repl-diskless-sync-delay", "0"]
-    shared += ["--appendonly", "yes" if append_only else "no", *(_tls_options(children) if tls else ())]
+    if appendfsync:
+        shared += ["--appendonly", "yes", "--appendfsync", appendfsync]
+    if tls:
+        shared += _tls_options(children)
     for port in ports:
         directory = children.directory / f"redis{port}"
         directory.mkdir()

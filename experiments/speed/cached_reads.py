@@ -6,8 +6,8 @@ rates    operations per second, for five mixes of reads and writes, with one cal
 writes   the latency of a write to a cached key, while the reader is idle, busy, or stopped by SIGSTOP
 stale    how often a reader gets the old value right after another client's write was acknowledged
 
-`rates` and `writes` run on a cluster that keeps a replica in the memory of each node. Redis is one server with as many
-copies, for which it does not wait. The modules in speed/caching/ describe the methods.
+`rates` and `writes` run on a cluster that has each write on the disk of each node. Redis is one server with
+`appendfsync always` and as many copies, for which it does not wait. The modules in speed/caching/ describe the methods.
 
 redis-py's cache needs Redis 7.4 or later, and redis.asyncio has none. Name such a server with --redis-server if the one
 on the PATH is older. Otherwise that cache is left out.

@@ -1,7 +1,7 @@
-"""Measure everyday calls on three nodes with three replicas and a WAL, in turn with Redis.
+"""Measure everyday calls on three nodes with three replicas and each write on disk, in turn with Redis.
 
-Redis has two replicas and an append-only file that it syncs every second. Each of its writes is followed by WAIT 2 in
-the same round trip. With --secret, zkv has a secret and Redis has TLS, but the gateway has no TLS.
+Redis has two replicas and `appendfsync always`. Each of its writes is followed by WAIT 2 in the same round trip.
+Neither store encrypts, except with --secret: zkv then has a secret and Redis has TLS, but the gateway has no TLS.
 everyday/workloads.py defines the calls.
 
 \b
@@ -39,6 +39,7 @@ import redis.asyncio
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.gateway.processes import password_of
 from experiments.shared import redis_servers
+from experiments.shared.clusters import stored_cluster
 from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from experiments.shared.turns import Turn, interleave
@@ -49,12 +50,14 @@ from experiments.speed.everyday.bystander import bystander
 from experiments.speed.everyday.callers import TASKS, in_tasks, in_threads
 from experiments.speed.everyday.workloads import WORKLOADS, Call
 from tests.support.processes import Children
-from zkv import AsyncClient, LocalCluster
+from zkv import AsyncClient
 
 CALLERS: Final = ("one", "threads", "tasks", "beside")
 KEY: Final = ("call", "callers", "secret")
 THREADS: Final = 4
 TIMEOUT_S: Final = 60.0
+APPENDFSYNC: Final = {"disk": "always", "process": "everysec"}
+"""For each durability, the setting with which Redis syncs as often."""
 ONE_SHARD_CALLS: Final = ("put", "mget-5", "two-shards", "counter")
 ONE_SHARD_TARGETS: Final = {"mget-5": 0.55, "two-shards": 0.18}
 
@@ -72,13 +75,14 @@ class Clients(NamedTuple):
 class Stores:
     """A cluster with a gateway, Redis, and their clients. They hold the data, and run until `stack` is closed."""
 
-    def __init__(self, stack: ExitStack, *, secret: bool, shards: int = 1024, nodes: int = 3) -> None:
+    def __init__(
+        self, stack: ExitStack, *, secret: bool, shards: int = 1024, nodes: int = 3, durability: str = "disk"
+    ) -> None:
         self._stack, self._runner = stack, stack.enter_context(asyncio.Runner())
         children = stack.enter_context(Children())
-        data_dir = children.directory / "data"
-        cluster = LocalCluster(nodes, 3, data_dir=data_dir, shards=shards, secure=secret, gateway=True)
-        self._cluster = stack.enter_context(cluster)
-        port = redis_servers.start_redis(children, 2, tls=secret, append_only=True)
+        options: dict[str, Any] = {"secret": secret, "shards": shards, "durability": durability, "gateway": True}
+        cluster = self._cluster = stack.enter_context(stored_cluster(nodes, 3, **options))
+        port = redis_servers.start_redis(children, 2, tls=secret, appendfsync=APPENDFSYNC[durability])
         self._redis_options = redis_servers.client_options(children, port, tls=secret)
         kv = stack.enter_context(cluster.client(timeout_s=TIMEOUT_S))
         async_kv = AsyncClient(cluster.manager, timeout_s=TIMEOUT_S, secret=cluster.secret)

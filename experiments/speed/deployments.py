@@ -1,8 +1,9 @@
 """Measure how the durability, a secret and the replicas change the rate of one caller, and compare zkv with etcd.
 
-The reference is the cluster of calls.py: three nodes with three replicas and a WAL. Each other cluster differs
-from it in one respect. All of them run at the same time, and take turns of a tenth of a second. etcd has three members,
-and is called through gRPC. Its transaction commits if the revisions of both keys are unchanged.
+The reference is the cluster of calls.py: three nodes with three replicas, each write on disk, and no secret. Each
+other cluster differs from it in one respect. All of them run at the same time, and take turns of a tenth of a second.
+etcd has three members, and is called through gRPC. Its transaction commits if the revisions of both keys are
+unchanged.
 
 \b
     python experiments/speed/deployments.py
@@ -33,8 +34,8 @@ CALLS: Final = ("get", "put", "mput-1000", "two-shards")
 DEPLOYMENTS: Final[dict[str, dict[str, Any]]] = {
     "reference": {},
     "memory": {"data_dir": None},
-    "disk": {"durability": "disk"},
-    "secret": {"secure": True},
+    "process": {"durability": "process"},
+    "secret": {"insecure": False},
     "one node": {"nodes": 1, "replicas": 1},
 }
 
@@ -49,7 +50,7 @@ def main(rounds: int) -> None:
     with ExitStack() as stack:
         for name, changes in DEPLOYMENTS.items():
             home = stack.enter_context(tempfile.TemporaryDirectory(prefix="zkv-deployments-"))
-            options: dict[str, Any] = {"nodes": 3, "replicas": 3, "data_dir": home, **changes}
+            options: dict[str, Any] = {"nodes": 3, "replicas": 3, "data_dir": home, "insecure": True, **changes}
             clients[name] = stack.enter_context(stack.enter_context(LocalCluster(**options)).client(timeout_s=30))
             clients[name].mput(ITEMS)
         etcd = etcd_servers.start_etcd(stack)  # last, because gRPC's threads make it unsafe to start further processes

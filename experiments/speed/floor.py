@@ -1,8 +1,9 @@
 """Measure `get` and `put` of zkv in turn with Redis, and with a bare store that shows the limit of zkv's design.
 
 The bare store (everyday/bare_store.py) replicates and logs each write as zkv does, in Python, and does nothing else. It
-runs on plain TCP and on ZeroMQ. All stores have three servers and three copies of each key. zkv and Redis are those of
-calls.py. Threads share one client of zkv, and have their own connections to the other stores.
+runs on plain TCP and on ZeroMQ. All stores have three servers and three copies of each key. No store waits for a sync,
+so zkv has the durability `process`, and Redis `appendfsync everysec`. Threads share one client of zkv, and have their
+own connections to the other stores.
 
 The exit status is 1 if a store returns a wrong value.
 
@@ -52,7 +53,7 @@ def main(rounds: int) -> None:
     if missing := redis_servers.missing():
         raise click.ClickException(f"install {missing}")
     with ExitStack() as stack:
-        stores = Stores(stack, secret=False)
+        stores = Stores(stack, secret=False, durability="process")
         clients = {
             "zkv": stores.zkv.of_threads,
             "bare, ZeroMQ": start_filled(ZEROMQ, stack),

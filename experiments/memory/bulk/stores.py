@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import redis
 
+from experiments.shared.clusters import UNSYNCED
 from experiments.shared.record import ROOT
 from experiments.shared.redis_servers import start_redis
 from tests.support.measuring import TICKS_PER_S
@@ -59,7 +60,14 @@ class Zkv:
         self._running.close()
         keep, data = self._running.enter_context, self._directory / "data"
         self.cluster = keep(
-            LocalCluster(3, port=self._port, data_dir=data, gateway_namespace=self._namespace, start_timeout_s=LIMIT_S)
+            LocalCluster(
+                3,
+                port=self._port,
+                data_dir=data,
+                gateway_namespace=self._namespace,
+                start_timeout_s=LIMIT_S,
+                **UNSYNCED,
+            )
         )
         self.address = self.cluster.manager
         self.kv = keep(self.cluster.client(namespace=self._namespace, timeout_s=120))
@@ -112,7 +120,7 @@ class Redis:
     """A primary with two replicas and append-only files."""
 
     def __init__(self, stack: ExitStack) -> None:
-        port = start_redis(stack.enter_context(Children()), 2, append_only=True)
+        port = start_redis(stack.enter_context(Children()), 2, appendfsync="everysec")
         self.address = f"redis://{HOST}:{port}"
         self.link: Any = stack.enter_context(redis.Redis(HOST, port, socket_timeout=LIMIT_S))
         ports = [self.link.info()[name]["port"] for name in ("slave0", "slave1")]

@@ -50,7 +50,7 @@ def _start_zkv(children: Children) -> tuple[str, Slowness]:
     )
     (port,) = free_ports(1)
     proxy = start_forwarder(children, "zkv-proxy", HOST, port, per_connection=True)
-    where = ["--bind", f"tcp://{HOST}:{port}", "--advertise", proxy.endpoint]
+    where = ["--in-memory", "--bind", f"tcp://{HOST}:{port}", "--advertise", proxy.endpoint]
     children.start_ready("node", python_command("zkv.cli.node", "--name", "server1", "--manager", manager, *where))
     return manager, proxy
 

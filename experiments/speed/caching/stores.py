@@ -9,8 +9,9 @@ from contextlib import ExitStack
 from typing import Any, Final, NamedTuple
 
 from experiments.shared import redis_servers
+from experiments.shared.clusters import stored_cluster
 from tests.support.processes import Children
-from zkv import AsyncClient, Client, LocalCluster, ReadMode
+from zkv import AsyncClient, Client, ReadMode
 
 CACHED, UNCACHED, REDIS, REDIS_CACHED = "zkv cached", "zkv", "redis-py", "redis-py cached"
 READ_MODES: Final[dict[str, ReadMode]] = {CACHED: "cached", UNCACHED: "primary"}
@@ -49,11 +50,13 @@ class Stores:
     def __init__(self, stack: ExitStack, deployment: Deployment, redis: Redis | None) -> None:
         nodes, replicas, secret = deployment
         self.stack, self.redis = stack, redis
-        self.cluster = stack.enter_context(LocalCluster(nodes, replicas, secure=secret))
+        self.cluster = stack.enter_context(stored_cluster(nodes, replicas, secret=secret))
         self.runner = stack.enter_context(asyncio.Runner())
         if redis:
             children = stack.enter_context(Children())
-            port = redis_servers.start_redis(children, replicas - 1, tls=secret, program=redis.program)
+            port = redis_servers.start_redis(
+                children, replicas - 1, tls=secret, appendfsync="always", program=redis.program
+            )
             self._redis_options = redis_servers.client_options(children, port, tls=secret)
 
     def client(self, side: str) -> Client:

@@ -86,16 +86,18 @@ class Testbed:
     """A cluster with a gateway, and Redis if `with_redis` is set. They run until `stack` is closed."""
 
     def __init__(self, stack: ExitStack, *, with_redis: bool, secret: bool = False) -> None:
-        """With `secret`, the cluster has a secret and a WAL, and Redis has an append-only file."""
+        """With `secret`, the cluster has a secret, and both stores sync each write."""
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(OPEN_FILES, hard)), hard))
         self._children = stack.enter_context(Children())
-        options: dict[str, Any] = {"data_dir": self._children.directory / "data", "secure": True} if secret else {}
+        options: dict[str, Any] = {"data_dir": self._children.directory / "data"} if secret else {}
         cluster = self._cluster = stack.enter_context(LocalCluster(NODES, NODES, **options))
         self.zkv, self.gateway = Store(cluster.manager, secret=cluster.secret or None), self._start_gateway("redis")
         self.redis = None
         if with_redis:
-            self.redis = Store(port=start_redis(self._children, NODES - 1, append_only=secret), replicas=NODES - 1)
+            self.redis = Store(
+                port=start_redis(self._children, NODES - 1, appendfsync="always" if secret else ""), replicas=NODES - 1
+            )
         self._checkers: dict[Store, Any] = {}
         self._admin = stack.enter_context(AdminLink(cluster.manager, secret=cluster.secret))
         self._stack = stack
