@@ -76,3 +76,21 @@ def test_data_above_the_ceiling_can_be_read_and_deleted(eviction):
     assert cluster.stored == len(KEYS)
     assert set(cluster.statuses(operations.DELETE, KEYS)) == {wire.OK}
     assert cluster.statuses(operations.PUT, ["new"], VALUE) == [wire.OK]
+
+
+def test_backfill_waits_while_the_container_of_the_learner_is_full():
+    cluster = Cluster(nodes=3)
+    cluster.statuses(operations.PUT, KEYS, VALUE)
+    lost, *others = cluster.nodes
+    heaps = [cluster.nodes[name].core.heap for name in others]
+    before = [heap.used_bytes for heap in heaps]
+    for heap in heaps:
+        heap.set_ceiling(0, backfill_bytes=0)
+    cluster.advance(2000)
+    cluster.crash_node(lost)
+    cluster.advance(60_000)
+    assert [heap.used_bytes for heap in heaps] == before
+    assert cluster.stored == len(KEYS)
+    for heap in heaps:
+        heap.set_ceiling(0, backfill_bytes=10 * CEILING)
+    assert cluster.until(lambda: all(heap.used_bytes > len(KEYS) * len(VALUE) for heap in heaps))

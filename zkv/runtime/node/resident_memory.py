@@ -7,17 +7,13 @@ frees more. A pass runs in short slices between the core's steps, and never remo
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator
 from typing import Final
 
 from zkv.core.node.memory.memory_port import MemoryPort
 from zkv.runtime.clock import now_ms
 from zkv.runtime.node.allocator import Pools, disable_huge_pages, map_large_blocks, trim_heap
-from zkv.runtime.node.cgroup import Cgroup
 from zkv.runtime.system import rss_bytes
-
-logger = logging.getLogger("zkv.node")
 
 MIB: Final = 1024 * 1024
 FIXED_BYTES: Final = 64 * MIB
@@ -48,8 +44,6 @@ flush or a mass expiry, one pass after another would otherwise move entries that
 """
 MAX_WAIT_MS: Final = 60_000.0
 """The limit of that wait, so that a node whose data declines for hours returns memory meanwhile."""
-WARN_MS: Final = 10_000.0
-"""Interval at which the node's memory limit is compared with the cgroup's."""
 
 
 def overhead_bytes(limit_bytes: int, history_bytes: int) -> int:
@@ -183,41 +177,3 @@ class Reclaimer:
 
 def _tolerated_bytes(heap: MemoryPort) -> int:
     return WASTE_BYTES + int(WASTE_PART * heap.used_bytes)
-
-
-class CgroupWarning:
-    """Logs a warning when the node can outgrow its cgroup. It never changes the node's limit."""
-
-    def __init__(self, cgroup: Cgroup) -> None:
-        self._cgroup = cgroup
-        self._check_ms = 0.0
-        self._checked: tuple[int, int | None] | None = None
-
-    def check(self, heap: MemoryPort, time_ms: float) -> None:
-        """Periodically compare the limits, once the node has the cluster's settings. Warn once per pair of limits."""
-        if time_ms < self._check_ms or not heap.is_configured:
-            return
-        self._check_ms = time_ms + WARN_MS
-        limit = heap.limit_bytes
-        allowed = self._cgroup.limit_bytes()
-        history = heap.history_bytes
-        if (limit, allowed) == self._checked:
-            return
-        self._checked = limit, allowed
-        needed = limit + overhead_bytes(limit, history)
-        if allowed is None:  # the cgroup has no limit
-            return
-        if limit and needed <= allowed:
-            return
-        if limit:
-            problem = f"with its memory limit of {limit // MIB} MiB this node can use {needed // MIB} MiB"
-        else:
-            problem = "this node has no memory limit"
-        largest = largest_limit_bytes(allowed, history) // MIB
-        remedy = f"set --memory-limit to {largest}MiB or less, or " if largest else ""
-        logger.warning(
-            "%s, but its cgroup allows %d MiB, so the kernel may kill it: %sraise the cgroup's limit",
-            problem,
-            allowed // MIB,
-            remedy,
-        )

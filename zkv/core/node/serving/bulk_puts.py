@@ -73,7 +73,7 @@ class BulkPuts:
         memory = self.memory
         keys = request.keys
         values = request.values or ()
-        if not (memory.is_active and memory.policies.evicts) or self.state.wal.disk.is_full:
+        if not (memory.is_active and memory.policies.has_policy) or self.state.wal.disk.is_full:
             return None
         namespace = common_owner(keys)
         quota = memory.policies.quotas.get(namespace)
