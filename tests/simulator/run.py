@@ -175,7 +175,7 @@ class SimRun:
             on_loss=rng.choice(("keep", "keep", "reset")),
             loss_grace_s=rng.choice((0.0, 1.0)),
             fill_bytes_per_s=rng.choice((64 * 1024, 64 * 2**20)),
-            min_in_sync=rng.choice((1, 1, 1, min(2, replicas))),
+            min_in_sync=rng.choice((0, 0, 1, min(2, replicas))),
             history_bytes=rng.choice((16 * 2**20, 16 * 2**20, 3000)),
             memory_limit_bytes=rng.choice((0, 0, 0, 0, 0, 100 * (keys + 3))),
             eviction=rng.choice(("none", "lru", "ttl")),

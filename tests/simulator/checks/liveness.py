@@ -208,7 +208,7 @@ class Liveness:
         check_tombstones_dropped(sim, self.run.wait)  # before the writes below replace them
         # If too few nodes are left, a shard cannot have the `min_in_sync` replicas that a write needs.
         shards = sim.map.shards
-        needed = sim.settings.min_in_sync
+        needed = sim.settings.resolved().min_in_sync
         writable = [key for key in keys if len(shards[shard_of(key, len(shards))].replicas) >= needed]
         if writable:
             self._write_all(client, writable)

@@ -76,7 +76,7 @@ def _has_unresolvable_locks(sim: SimCluster) -> bool:
     """
     running = [sum(_runs(sim.by_boot[boot]) for boot in shard.replicas) for shard in sim.map.shards]
     return any(
-        min(running[shard], running[lock.intent.home]) < sim.settings.min_in_sync
+        min(running[shard], running[lock.intent.home]) < sim.settings.resolved().min_in_sync
         for node in filter(_runs, sim.nodes.values())
         for shard, locks in node.core.state.storage.store.locks.by_shard.items()
         for lock in locks.values()

@@ -233,7 +233,7 @@ class HostPart(Part):
     def check_healed(self) -> None:
         sim = self.sim
         copies = min(sum(sim.by_boot[boot].alive for boot in shard.replicas) for shard in sim.map.shards)
-        if copies >= sim.settings.min_in_sync and not self._is_full:
+        if copies >= sim.settings.resolved().min_in_sync and not self._is_full:
             host, trials = self.trials()
             self._wait_for_tasks()
             self.complete(host, self.run_trials(trials))

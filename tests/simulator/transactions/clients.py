@@ -229,7 +229,7 @@ class ClientWorkload(ABC):
         return {
             number
             for number, shard in enumerate(sim.map.shards)
-            if sum(sim.by_boot[boot].alive for boot in shard.replicas) >= sim.settings.min_in_sync
+            if sum(sim.by_boot[boot].alive for boot in shard.replicas) >= sim.settings.resolved().min_in_sync
         }
 
     def _leftovers(self) -> Iterator[str]:

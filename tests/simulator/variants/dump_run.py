@@ -235,7 +235,7 @@ class DumpPart(Part):
     def check_settled(self) -> None:
         sim = self.sim
         alive = [sum(sim.by_boot[boot].alive for boot in shard.replicas) for shard in sim.map.shards]
-        if min(alive) >= sim.settings.min_in_sync and not sim.settings.memory_limit_bytes:
+        if min(alive) >= sim.settings.resolved().min_in_sync and not sim.settings.memory_limit_bytes:
             self._check_restore()
 
     def _check_restore(self) -> None:

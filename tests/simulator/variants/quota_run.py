@@ -195,7 +195,7 @@ class QuotaPart(Part):
                 check_namespace_counts(node, sim.counters)
         replicas = [sum(sim.by_boot[boot].alive for boot in shard.replicas) for shard in sim.map.shards]
         has_limit = sim.settings.memory_limit_bytes and sim.settings.overflow != "disk"
-        if min(replicas) < sim.settings.min_in_sync or has_limit:
+        if min(replicas) < sim.settings.resolved().min_in_sync or has_limit:
             return
         table = sim.manager.core.state.policies.table
         wait = self.run.wait

@@ -493,6 +493,13 @@ class Primary:
         self.term_start[shard] = term_start
         self.newest_term_start = max(self.newest_term_start, term_start)
 
+    def apply_min_in_sync(self) -> None:
+        """Judge the active shards by a changed `min_in_sync`, and send the replies that it no longer holds."""
+        needed = self.state.settings.min_in_sync
+        entries = self.state.map.shards
+        self._under_replicated = {shard for shard in self.active if len(entries[shard].replicas) < needed}
+        self.replies.retry_unleased()
+
     def join(self, group: ReplicaGroup, learner: int) -> None:
         """Require the acknowledgements and grants of `learner` from now on (SAFETY 5, 11)."""
         group.join(learner)
