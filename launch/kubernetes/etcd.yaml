@@ -1,5 +1,4 @@
-# An etcd for installations that have none. Any client that reaches it can change the shard map, and only the network
-# policy below restricts access. If your network does not enforce policies, use an etcd with TLS or a password.
+# An etcd for installations that have none. Clients and peers need TLS and the key that create_secrets.py makes.
 apiVersion: v1
 kind: Service
 metadata: {name: zkv-etcd}
@@ -49,21 +48,33 @@ spec:
           command:
             - etcd
             - --name=$(POD)
-            - --data-dir=/data/etcd
+            - --data-dir=/data/etcd-tls  # the data holds the URLs of the peers, so data from without TLS cannot be used
             - --auto-compaction-retention=1h
-            - --listen-client-urls=http://0.0.0.0:2379
-            - --listen-peer-urls=http://0.0.0.0:2380
-            - --advertise-client-urls=http://$(POD).zkv-etcd:2379
-            - --initial-advertise-peer-urls=http://$(POD).zkv-etcd:2380
-            - --initial-cluster=zkv-etcd-0=http://zkv-etcd-0.zkv-etcd:2380,zkv-etcd-1=http://zkv-etcd-1.zkv-etcd:2380,zkv-etcd-2=http://zkv-etcd-2.zkv-etcd:2380
+            - --listen-client-urls=https://0.0.0.0:2379
+            - --listen-peer-urls=https://0.0.0.0:2380
+            - --advertise-client-urls=https://$(POD).zkv-etcd:2379
+            - --initial-advertise-peer-urls=https://$(POD).zkv-etcd:2380
+            - --initial-cluster=zkv-etcd-0=https://zkv-etcd-0.zkv-etcd:2380,zkv-etcd-1=https://zkv-etcd-1.zkv-etcd:2380,zkv-etcd-2=https://zkv-etcd-2.zkv-etcd:2380
+            - --client-cert-auth
+            - --trusted-ca-file=/etcd/tls.crt
+            - --cert-file=/etcd/tls.crt
+            - --key-file=/etcd/tls.key
+            - --peer-client-cert-auth
+            - --peer-trusted-ca-file=/etcd/tls.crt
+            - --peer-cert-file=/etcd/tls.crt
+            - --peer-key-file=/etcd/tls.key
+            - --listen-metrics-urls=http://0.0.0.0:2381  # only /health and /metrics, for the probe
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
           resources:
             requests: {cpu: 100m, memory: 256Mi}
           volumeMounts:
             - {name: data, mountPath: /data}
+            - {name: etcd, mountPath: /etcd, readOnly: true}
           readinessProbe:
-            httpGet: {path: /health, port: 2379}
+            httpGet: {path: /health, port: 2381}
+      volumes:
+        - {name: etcd, secret: {secretName: zkv-etcd, defaultMode: 0440}}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

@@ -10,8 +10,9 @@ replicas:
 images:
   - {name: zkv, newName: zkv, newTag: local}  # your image; changing the tag starts a rolling upgrade
   - {name: etcd, newName: etcd, newTag: v3.5.21}  # the official image, from your registry
-secretGenerator:
+secretGenerator:  # `python launch/kubernetes/create_secrets.py` creates these files
   - {name: zkv, files: [secret=cluster.secret]}
   - {name: zkv-client, files: [secret=client.secret]}
+  - {name: zkv-etcd, files: [tls.crt=etcd.crt, tls.key=etcd.key]}
 generatorOptions:
   disableNameSuffixHash: true  # processes reload the file, so secrets rotate without a restart

@@ -51,10 +51,14 @@ spec:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - {name: ZKV_MANAGER_HEARTBEAT_PORT, value: "5551"}
             - {name: ZKV_MANAGER_MAP_PORT, value: "5552"}
+            - {name: ETCDCTL_CACERT, value: /etcd/tls.crt}
+            - {name: ETCDCTL_CERT, value: /etcd/tls.crt}
+            - {name: ETCDCTL_KEY, value: /etcd/tls.key}
           resources:
             requests: {cpu: 200m, memory: 256Mi}
           volumeMounts:
             - {name: secret, mountPath: /secret, readOnly: true}
+            - {name: etcd, mountPath: /etcd, readOnly: true}
           livenessProbe:
             tcpSocket: {port: 5550}
           readinessProbe:  # the manager replies, and a leader can be reached through it
@@ -62,3 +66,4 @@ spec:
             timeoutSeconds: 8
       volumes:
         - {name: secret, secret: {secretName: zkv, defaultMode: 0440}}
+        - {name: etcd, secret: {secretName: zkv-etcd, defaultMode: 0440}}

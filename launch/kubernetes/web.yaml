@@ -1,4 +1,4 @@
-# The web page, and /metrics for Prometheus. The page needs the token that the pod prints; /metrics does not.
+# /metrics for Prometheus. The page is served only on the pod's loopback, which `kubectl port-forward` reaches.
 apiVersion: v1
 kind: Service
 metadata:
@@ -31,7 +31,7 @@ spec:
         - name: web
           image: zkv
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}, readOnlyRootFilesystem: true}
-          command: [zkv-web, --host=0.0.0.0, --port=8550]  # on an IPv6 network: "--host=::"
+          command: [zkv-web, --host=0.0.0.0, --port=8550, --remote-metrics]  # on an IPv6 network: "--host=::"
           envFrom: [{configMapRef: {name: zkv}}]
           ports: [{name: http, containerPort: 8550}]
           resources:

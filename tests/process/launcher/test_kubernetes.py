@@ -10,14 +10,15 @@ import os
 import re
 import shutil
 import socket
+import ssl
 import subprocess
 import sys
 import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import partial
-from http.client import HTTPConnection
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Any, Final
 
@@ -101,13 +102,35 @@ def test_node_container_fits_memory_bound_with_one_node_missing() -> None:
     assert 1.2 * limit * nodes / (nodes - 1) + 80 * 2**20 <= container
 
 
+def create_secrets(directory: Path) -> None:
+    (script,) = re.findall(r"\$ python (\S+)", PAGE)
+    subprocess.run([sys.executable, ROOT / script, directory], env=environment(), check=True, umask=0, timeout=WAIT_S)
+
+
+def test_script_creates_every_secret_privately_and_keeps_existing_ones(tmp_path: Path) -> None:
+    directory = tmp_path / "kubernetes"
+    directory.mkdir()
+    create_secrets(directory)
+    created = {path.name: path.read_bytes() for path in directory.iterdir()}
+    generators = KUSTOMIZATION["secretGenerator"]
+    assert set(created) == {file.partition("=")[2] for generator in generators for file in generator["files"]}
+    assert {path.stat().st_mode & 0o777 for path in directory.iterdir()} == {0o600}
+    create_secrets(directory)
+    assert {path.name: path.read_bytes() for path in directory.iterdir()} == created
+
+
 class Kubelet:
     def __init__(self, network: Network, children: Children) -> None:
         self.network, self.children, self.home = network, children, children.directory
         self.running: dict[str, subprocess.Popen[bytes]] = {}
         self.settings = dict(SETTINGS)
-        self.secret = str(self.home / "secret")
-        succeed("admin", "secret", "new", self.secret)
+        self.secret = str(self.home / "zkv.volume" / "secret")
+        create_secrets(self.home)
+        for generator in KUSTOMIZATION["secretGenerator"]:
+            volume = self.home / f"{generator['name']}.volume"
+            volume.mkdir()
+            for name, _, source in (file.partition("=") for file in generator["files"]):
+                shutil.copy(self.home / source, volume / name)
 
     def create(self, *pods: str) -> None:
         """Start the pods without waiting for their probes."""
@@ -195,10 +218,16 @@ class Kubelet:
         words = [*map("=".join, variables.items()), *command]
         words = [re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], word) for word in words]
         for mount in mounts.values():
-            volume = self.home / pod if mount["name"] == "data" else self.home
+            volume = self._volume(pod, mount["name"])
             words = [word.replace(f"={mount['mountPath']}/", f"={volume}/") for word in words]
         isolated = ["unshare", "--mount", "sh", "-ec", ISOLATE, str(self.home)]
         return self.network.command(pod, [*isolated, *words])
+
+    def _volume(self, pod: str, name: str) -> Path:
+        for volume in PODS[pod]["template"]["spec"].get("volumes", ()):
+            if volume["name"] == name and name in ("secret", "etcd"):
+                return self.home / f"{volume['secret']['secretName']}.volume"
+        return self.home / pod if name == "data" else self.home
 
 
 def _container(pod: str) -> Any:
@@ -403,7 +432,39 @@ def test_web_deployment_serves_metrics_on_the_service_port(kubelet: Kubelet) -> 
     port = service["spec"]["ports"][0]["port"]
     kubelet.start("zkv-web-0")
     until(lambda: NODES[0].encode() in kubelet.get("zkv-web-0", "/metrics", port)[1], "the metrics name a node")
-    assert kubelet.get("zkv-web-0", "/", port)[0] == 403
+    token = succeed("admin", "secret", "token", ZKV_SECRET_FILE=kubelet.secret).strip()
+    assert kubelet.get("zkv-web-0", f"/?token={token}", port)[0] == 403
+    with kubelet.network.entered("zkv-web-0"), closing(HTTPConnection("127.0.0.1", port, timeout=WAIT_S)) as forwarded:
+        forwarded.request("GET", f"/?token={token}")
+        assert forwarded.getresponse().status < 400
+    assert token not in (kubelet.home / "zkv-web-0.log").read_text()
+
+
+@pytest.mark.process
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", [NODES[:3]], ids=["3 nodes"])
+def test_etcd_answers_clients_and_peers_only_with_tls_and_its_own_certificate(kubelet: Kubelet, tmp_path: Path) -> None:
+    create_secrets(tmp_path)
+
+    def is_answered(port: int, credentials: Path | None) -> bool:
+        context = ssl.create_default_context(cafile=kubelet.home / "etcd.crt")
+        context.check_hostname = False
+        if credentials is not None:
+            context.load_cert_chain(credentials / "etcd.crt", credentials / "etcd.key")
+        with closing(HTTPSConnection(address, port, timeout=WAIT_S, context=context)) as connection:
+            try:
+                connection.request("GET", "/version")
+                return connection.getresponse().status == 200
+            except OSError:
+                return False
+
+    address = kubelet.network.address_of(ETCD[0])
+    for port in (2379, 2380):
+        with kubelet.network.entered(ETCD[1]):  # a member also compares a peer's address with its certificate
+            assert [is_answered(port, given) for given in (kubelet.home, tmp_path, None)] == [True, False, False]
+        with suppress(OSError, HTTPException):
+            assert kubelet.get(ETCD[0], "/version", port)[0] != 200
+    assert kubelet.get(ETCD[0], "/v3/kv/range", 2381)[0] == 404
 
 
 @pytest.mark.process
