@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import logging
+import os
 import re
 from base64 import b64decode
 from contextlib import suppress
 from typing import Final
 
+from zkv.core.endpoints import is_loopback, join_endpoint, split_endpoint
 from zkv.core.manager.state.election import HEAD
 from zkv.core.manager.state.pages import Identity, Pages, identity_of
-from zkv.core.settings import split_endpoint
 from zkv.errors import SettingError
 from zkv.runtime.manager.stores.etcd_client import EtcdClient, PermissionDenied, RequestTooLarge
 from zkv.runtime.manager.stores.etcd_owner import Ownership, key_of
@@ -24,6 +25,34 @@ REQUEST_BYTES: Final = 1536 * 1024
 """The default of etcd's --max-request-bytes. It limits a whole transaction, and so also each value."""
 
 
+def _parse(url: str) -> tuple[list[tuple[str, int]], str, bool]:
+    """Return the members and the name in the URL of a store, and whether it asks for TLS. Raises SettingError."""
+    found = re.fullmatch(r"etcd(s?)://([^/@\s]+)/([\w./-]+)", url)
+    try:
+        if found is None:
+            raise SettingError(url)
+        members = [split_endpoint(f"tcp://{member}") for member in found[2].split(",")]
+    except SettingError:
+        hint = "; put the password in ETCDCTL_USER=NAME:PASSWORD" if "@" in url else ""
+        raise SettingError(
+            f"invalid state: use etcd://HOST:PORT,HOST:PORT/NAME, with a NAME of your choice{hint}"
+        ) from None
+    return members, found[3], bool(found[1])
+
+
+def refuse_clear_password(url: str) -> None:
+    """Raise SettingError if the store at `url` would send etcd's password to another machine without TLS."""
+    members, _, has_tls = _parse(url)
+    if has_tls or not os.environ.get("ETCDCTL_USER"):
+        return
+    for host, port in members:
+        if not is_loopback(join_endpoint(host, port)):
+            raise SettingError(
+                f"refusing to send the password of ETCDCTL_USER to {host} in clear text: turn on TLS in etcd and "
+                "write etcds://, or pass --insecure (ZKV_INSECURE=1) if you trust the network"
+            )
+
+
 class Etcd:
     """The store at `etcd://HOST:PORT,HOST:PORT/NAME`, with credentials from etcdctl's environment variables.
 
@@ -31,19 +60,9 @@ class Etcd:
     """
 
     def __init__(self, url: str) -> None:
-        found = re.fullmatch(r"etcd(s?)://([^/@\s]+)/([\w./-]+)", url)
-        try:
-            if found is None:
-                raise SettingError(url)
-            members = [split_endpoint(f"tcp://{member}") for member in found[2].split(",")]
-        except SettingError:
-            hint = "; put the password in ETCDCTL_USER=NAME:PASSWORD" if "@" in url else ""
-            raise SettingError(
-                f"invalid state: use etcd://HOST:PORT,HOST:PORT/NAME, with a NAME of your choice{hint}"
-            ) from None
-        tls_suffix, _, name = found.groups()
+        members, name, has_tls = _parse(url)
         self._prefix = key_of(name, "")
-        self._client = EtcdClient(members, tls=bool(tls_suffix))
+        self._client = EtcdClient(members, tls=has_tls)
         self._ownership = Ownership(self._client, name)
         self._cluster: Identity | None = None
         self._sizes: dict[str, int] = {}
