@@ -6,6 +6,8 @@ x-shop: &shop
   build: {context: ., dockerfile: Containerfile}
   environment:
     ZKV_MANAGER: "zkv://zkv/{shop}"  # the service `zkv`, and the namespace `{shop}`
+    ZKV_SECRET_FILE: /client/secret  # the service `zkv` writes it
+  volumes: [zkv-client:/client:ro]
   depends_on:
     zkv: {condition: service_healthy}
   restart: unless-stopped
@@ -14,9 +16,8 @@ x-shop: &shop
 services:
   zkv:
     image: zkv
-    environment:
-      ZKV_INSECURE: "1"  # no secret, which is only suitable for development
-    volumes: [zkv-data:/data]
+    command: --no-gateway
+    volumes: [zkv-data:/data, zkv-client:/client]
     restart: unless-stopped
     stop_grace_period: 10s
 
@@ -40,3 +41,4 @@ services:
 
 volumes:
   zkv-data:
+  zkv-client:

@@ -6,7 +6,7 @@
 set -e
 
 export ZKV_RUN_DIR=$PWD/zkv-$SLURM_JOB_ID  # must be on a shared file system, because the ranks read the secret from it
-zkv-launch start --on allocation --detach
+zkv-launch start --on allocation --durability none --detach
 trap 'zkv-launch stop' EXIT
 
 eval "$(zkv-launch env)"

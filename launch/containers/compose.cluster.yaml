@@ -1,4 +1,4 @@
-# A manager, three nodes and a gateway. Other containers reach them at manager:5550 and redis://gateway:6379.
+# A manager and three nodes. Other containers reach them at manager:5550.
 #   docker build -f launch/containers/Containerfile -t zkv .
 #   docker compose -f launch/containers/compose.cluster.yaml up --wait
 # Applications mount the volume `client`. Its file `secret` is their ZKV_SECRET_FILE, and its text is the password of
@@ -63,8 +63,11 @@ services:
     # This makes Compose stop the manager first. Otherwise the stopping nodes would hand all shards to the last one.
     depends_on: [node1, node2, node3]
 
-  gateway:  # --insecure permits connections without TLS; clients still need the password
+  # For Redis clients, at redis://gateway:6379. Their password crosses the network in clear text, so this service runs
+  # only with COMPOSE_PROFILES=clear-text-gateway. For TLS, replace --insecure by --tls-cert and --tls-key.
+  gateway:
     <<: *zkv
+    profiles: [clear-text-gateway]
     command: zkv gateway --manager manager:5550 --bind 0.0.0.0:6379 --hold always --insecure
     ports: ["127.0.0.1:6379:6379"]
     depends_on: [manager]

@@ -6,6 +6,7 @@ Any other command runs as given. zkv is imported late, so that other commands st
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 from typing import Any, Final, NoReturn
@@ -13,13 +14,20 @@ from typing import Any, Final, NoReturn
 FLAGS: Final = ("--print-logs", "--respawn", "--heartbeat-port=5551", "--map-port=5552", "--port-range=5560-5599")
 """The user's flags follow these, and so override them."""
 HELP_FLAGS: Final = frozenset(("-h", "--help", "--help-all"))
-NEEDS_SECRET: Final = """\
-zkv needs a secret, or your explicit choice to run without one. Give the container one of these:
+CLIENT_DIR: Final = "/client"
+"""If a volume is mounted here, it receives the secret for applications."""
+MOUNTS: Final = "/proc/self/mountinfo"
+ANONYMOUS_VOLUME: Final = r".*/volumes/[0-9a-f]{64}(/_data)?"
+"""The source of a volume that the engine has created for this container alone."""
+NEEDS_VOLUME: Final = """\
+no volume is mounted for {directory}, so the data would be lost with this container. Give the container one of these:
 
-  ZKV_SECRET=TEXT       a secret, which this command prints: docker run --rm IMAGE zkv admin secret new -
-  ZKV_SECRET_FILE=PATH  a mounted file that contains such a secret
-  --secure              an argument that generates a secret, and keeps it in the volume
-  ZKV_INSECURE=1        no secret: anyone who can connect can read and delete all data"""
+  --volume zkv-data:/data     a named volume that keeps the data; in Compose, volumes: [zkv-data:/data]
+  --env ZKV_DURABILITY=none   no volume: the data is kept in memory, until the container stops"""
+NO_GATEWAY: Final = (
+    "The gateway for Redis clients is off, because their passwords would cross the network in clear text. If you trust "
+    "the network, give the container the options --secure --insecure. --no-gateway omits this note."
+)
 
 
 def fail(message: str, status: int = 2) -> NoReturn:
@@ -50,48 +58,116 @@ def check_volume() -> None:
         )
 
 
+def is_on_lasting_volume(directory: str) -> bool:
+    """Return False if a directory is in the container's own file system, or in an anonymous volume."""
+    path = os.path.realpath(directory)
+    with open(MOUNTS, encoding="utf-8", errors="replace") as mounts:
+        sources = {fields[4].replace("\\040", " "): fields[3] for fields in map(str.split, mounts)}
+    while path != "/" and path not in sources:
+        path = os.path.dirname(path)
+    return path != "/" and not re.fullmatch(ANONYMOUS_VOLUME, sources[path])
+
+
+def check_new_cluster(run_dir: str, data_dir: str) -> None:
+    """Exit if a new cluster would lose its data with the container, or would take the place of a missing volume."""
+    if not is_on_lasting_volume(data_dir):
+        fail(NEEDS_VOLUME.format(directory=data_dir))
+    if os.path.exists(f"{CLIENT_DIR}/secret") and not os.path.exists(run_dir):
+        fail(
+            f"{CLIENT_DIR} has the secret of an earlier cluster, but {run_dir} is missing: mount the volume of that "
+            f"cluster. To start an empty one, delete the volume at {CLIENT_DIR} too, as `compose down --volumes` does"
+        )
+
+
 def gateway_flags(given: dict[str, Any]) -> list[str]:
     """Return the flags for the gateway. They carry its variables, which `zkv start` does not read."""
     if given["gateway"] is False:
         return []
-    flags = ["--gateway-port=6379", f"--gateway-hold={os.environ.get('ZKV_GATEWAY_HOLD') or 'always'}"]
-    if namespace := os.environ.get("ZKV_GATEWAY_NAMESPACE"):
+    hold = os.environ.get("ZKV_GATEWAY_HOLD")
+    namespace = os.environ.get("ZKV_GATEWAY_NAMESPACE")
+    options = (given["gateway"], given["gateway_port"], given["gateway_hold"], given["gateway_namespace"])
+    is_asked_for = any((hold, namespace, *options))
+    if not is_asked_for and not given["insecure"]:
+        print(NO_GATEWAY, file=sys.stderr)
+        return ["--no-gateway"]
+    flags = ["--gateway-port=6379", f"--gateway-hold={hold or 'always'}"]
+    if namespace:
         flags.append(f"--gateway-namespace={namespace}")
     return flags
 
 
-def default_variables(given: dict[str, Any]) -> dict[str, str]:
+def default_variables(given: dict[str, Any], *, is_new: bool) -> dict[str, str]:
     """Return the defaults that a variable can override. A stored cluster keeps its nodes and shards."""
-    from zkv.cli.common.launcher_context import resolve_run_dir
-    from zkv.launcher.files.datadir import SPEC_FILE
-
-    data_dir = given["data_dir"] or resolve_run_dir(given["run_dir"]).data
-    is_new = given["fresh"] or given["durability"] == "none" or not os.path.exists(os.path.join(data_dir, SPEC_FILE))
     variables = {"ZKV_BIND": "0.0.0.0"}
     if is_new and not given["shard_map"]:
         variables |= {"ZKV_NODES": "1", "ZKV_SHARDS": "1"}
     return variables
 
 
-def store_secret_text(given: dict[str, Any]) -> str:
-    """Write the secret in ZKV_SECRET to a file beside the run directory, because the servers read only files."""
-    from zkv.cli.common.launcher_context import resolve_run_dir
-    from zkv.errors import SettingError
-    from zkv.runtime.transport.secret import EnvironmentSecret, read_secrets, write_secrets
+def provide_secret(given: dict[str, Any], run_dir: str, data_dir: str) -> str:
+    """Return the file of the cluster's secret, or "" if the user wants none. Raises SettingError.
 
-    path = f"{resolve_run_dir(given['run_dir']).path}.secret"
-    try:
+    Unless the user names a file, it lies beside the run directory. It gets the text in ZKV_SECRET, because the servers
+    read only files, or else a new secret at the first start.
+    """
+    from zkv.runtime.transport.secret import EnvironmentSecret, Secret, read_secrets, write_secrets
+
+    path = f"{run_dir}.secret"
+    if given["secret"]:
+        return str(given["secret"])
+    if os.environ.get("ZKV_SECRET"):
         write_secrets(path, read_secrets(EnvironmentSecret(), of_member=True), replace=True)
-    except SettingError as error:
-        fail(str(error))
+        return path
+    if given["secure"] is False or (given["insecure"] and not given["secure"]):
+        return ""
+    generated_by_launcher = os.path.join(data_dir, "secret")
+    if os.path.exists(generated_by_launcher) and not os.path.exists(path):
+        return generated_by_launcher
+    if not os.path.exists(path):
+        write_secrets(path, [Secret.new()], replace=False)
     return path
 
 
+def share_client_secret(secret_file: str) -> None:
+    """Put the secret for applications into their volume, if there is one. Raises SettingError or OSError."""
+    from pathlib import Path
+
+    from zkv.runtime.files.atomic import write_atomically
+    from zkv.runtime.transport.secret import CLIENT, one_line_of, read_secrets
+
+    if not os.path.ismount(CLIENT_DIR):
+        print(
+            "Applications need the secret that `zkv admin secret client -` prints in this container.", file=sys.stderr
+        )
+        return
+    derived = [secret.for_role(CLIENT) for secret in read_secrets(secret_file, of_member=True)]
+    path = Path(CLIENT_DIR, "secret")
+    write_atomically(path, f"{one_line_of(derived)}\n", keep_access=True)
+    path.chmod(0o640)  # applications join the group of this container
+
+
+def secret_flags(given: dict[str, Any], run_dir: str, data_dir: str) -> list[str]:
+    """Provide the secrets of the cluster and its applications, and return the flag for the former."""
+    from zkv.errors import SettingError
+
+    try:
+        os.makedirs(run_dir, mode=0o700, exist_ok=True)  # first, or a failed start would look like a missing volume
+        secret_file = provide_secret(given, run_dir, data_dir)
+        if not secret_file:
+            return []
+        share_client_secret(secret_file)
+    except (SettingError, OSError) as error:
+        fail(str(error))
+    return [f"--secret={secret_file}"]
+
+
 def start_arguments(arguments: list[str]) -> list[str]:
-    """Return the arguments of `zkv start`, and set its default variables. Exits if security has not been chosen."""
+    """Return the arguments of `zkv start`, and set its default variables. Exits if the volume is unfit."""
     import click
 
     from zkv.cli.commands.start import start
+    from zkv.cli.common.launcher_context import resolve_run_dir
+    from zkv.launcher.files.datadir import SPEC_FILE
 
     if HELP_FLAGS.intersection(arguments):
         return arguments
@@ -103,12 +179,16 @@ def start_arguments(arguments: list[str]) -> list[str]:
     except (click.ClickException, click.exceptions.Exit):
         return arguments  # `zkv start` fails in the same way, and reports it
 
-    flags = [*FLAGS, *gateway_flags(given)]
-    if os.environ.get("ZKV_SECRET") and not given["secret"]:
-        flags.append(f"--secret={store_secret_text(given)}")
-    elif not (given["secret"] or given["secure"] or given["insecure"]):
-        fail(NEEDS_SECRET)
-    for name, value in default_variables(given).items():
+    directory = resolve_run_dir(given["run_dir"])
+    run_dir = str(directory.path)
+    data_dir = str(given["data_dir"] or directory.data)
+    keeps_data = given["durability"] != "none"
+    has_data = os.path.exists(os.path.join(data_dir, SPEC_FILE))
+    if keeps_data and not has_data:
+        check_new_cluster(run_dir, data_dir)
+    flags = [*FLAGS, *gateway_flags(given), *secret_flags(given, run_dir, data_dir)]
+    is_new = given["fresh"] or not keeps_data or not has_data
+    for name, value in default_variables(given, is_new=is_new).items():
         if not os.environ.get(name):
             os.environ[name] = value
     return [*flags, *arguments]

@@ -33,20 +33,26 @@ SERVERS = (*NODES, "manager", "gateway")
 PORTS = [f"--publish=127.0.0.1:{ports}:{ports}" for ports in ("5550-5552", "5560-5565", "6379", "8550")]
 CONFINED = ("--user=54321:54321", "--passwd=false", "--read-only", "--read-only-tmpfs=false", "--cap-drop=all")
 """Unlike Docker, podman would add the user to /etc/passwd, and mount a writable /tmp."""
+APPLICATION = ("--user=1234:1234", "--group-add=10001", "--env=ZKV_SECRET_FILE=/zkv/secret")
+SINGLE_APPLICATION = (
+    *APPLICATION,
+    "--volume=zkv_zkv-client:/zkv:ro",
+    "--env=ZKV_MANAGER=zkv:5550",
+    "--env=GATEWAY=zkv",
+)
 CLUSTER_APPLICATION = (
-    "--user=1234:1234",
-    "--group-add=10001",
+    *APPLICATION,
     "--volume=zkv-cluster_client:/zkv:ro",
-    "--env=ZKV_SECRET_FILE=/zkv/secret",
     "--env=ZKV_MANAGER=manager:5550",
     "--env=GATEWAY=gateway",
 )
 
 
 @pytest.fixture(autouse=True)
-def empty_engine(request):
+def empty_engine(request, monkeypatch):
     """Remove what a trial has created. If it has failed, print the containers' logs first."""
     assert os.environ.get("ENGINE_DIR"), "run this file with `make test-containers`"
+    monkeypatch.setenv("COMPOSE_PROFILES", "clear-text-gateway")
     failures = request.session.testsfailed
     yield
     if request.session.testsfailed > failures:
@@ -100,9 +106,32 @@ print([path for path in ("/source", "/installed", "/root/.cache") if os.path.exi
     assert podman("run", "--rm", *CONFINED, "--user=0", "zkv", "python", "-c", script) == "[]\n[]"
 
 
-def test_image_refuses_to_start_without_a_choice_about_the_secret():
-    refusal = run("podman", "run", "--rm", "zkv", status=2).stderr
-    assert all(word in refusal for word in ("ZKV_SECRET=", "ZKV_SECRET_FILE", "--secure", "ZKV_INSECURE=1"))
+def test_image_refuses_to_start_without_a_volume_unless_it_keeps_no_data():
+    assert "--volume" in run("podman", "run", "--rm", "zkv", status=2).stderr
+    podman("run", "--detach", "--name=server", "--env=ZKV_DURABILITY=none", "zkv")
+    wait_until_healthy("server")
+    podman("exec", "server", "zkv", "put", "greeting", "hello")
+
+
+def test_image_without_options_has_a_secret_and_no_gateway_until_that_is_permitted():
+    start()
+    password = podman("exec", "server", "zkv", "admin", "secret", "client", "-")
+    with Client("localhost:5550", secret=SecretText(password), timeout_s=60) as kv:
+        kv.put("key", 1)
+    with pytest.raises(AccessDenied), Client("localhost:5550", timeout_s=60) as kv:
+        kv.get("key")
+    with pytest.raises(redis.ConnectionError), redis.Redis("127.0.0.1", password=password, retry=None) as gateway:
+        gateway.ping()
+    stop("server")
+    for option in ("--gateway", "--web"):
+        assert "--insecure" in run("podman", "run", "--rm", "--volume=data:/data", "zkv", option, status=2).stderr
+
+    start(arguments=["--secure", "--insecure", "--web"])
+    with redis.Redis("127.0.0.1", password=password, socket_timeout=LIMIT_S) as gateway:
+        assert gateway.ping()
+    token = podman("exec", "server", "zkv", "admin", "secret", "token")
+    logs = run("podman", "logs", "server")
+    assert not any(text in logs.stdout + logs.stderr for text in (token, password.rpartition(".")[2]))
 
 
 def test_directory_of_another_user_is_refused_with_advice(tmp_path):
@@ -135,11 +164,11 @@ def test_secret_protects_both_kinds_of_clients(way, tmp_path):
     file.chmod(0o600)
     os.chown(file, 54321, 54321)
     if way == "text":
-        start(f"--env=ZKV_SECRET={secret}")
+        start(f"--env=ZKV_SECRET={secret}", arguments=["--insecure"])
     elif way == "file":
-        start(f"--volume={file}:/secret/file:ro", "--env=ZKV_SECRET_FILE=/secret/file")
+        start(f"--volume={file}:/secret/file:ro", "--env=ZKV_SECRET_FILE=/secret/file", arguments=["--insecure"])
     else:
-        start(arguments=["--secure"])
+        start(arguments=["--secure", "--insecure"])
 
     password = podman("exec", "server", "zkv", "admin", "secret", "client", "-")
     with Client("localhost:5550", secret=SecretText(password), timeout_s=60) as kv:
@@ -171,14 +200,16 @@ def test_stop_during_the_start_exits_with_0(delay_s):
 
 
 def test_single_service_serves_the_host_and_loses_no_write(tmp_path):
-    compose = Project("zkv", "compose.yaml", with_lasting_network(tmp_path))
+    (tmp_path / "gateway.json").write_text(json.dumps({"services": {"zkv": {"command": "--secure --insecure"}}}))
+    compose = Project("zkv", "compose.yaml", with_lasting_network(tmp_path), tmp_path / "gateway.json")
     compose.timed("up", "--wait")
     address = inspect(compose.container("zkv"))["NetworkSettings"]["Networks"]["lasting"]["IPAddress"]
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection((address, 5550), LIMIT_S)
 
-    application = Application(tmp_path, "--network=lasting", "--env=ZKV_MANAGER=zkv:5550", "--env=GATEWAY=zkv")
-    with application.writing(), Client(timeout_s=60) as kv:
+    password = compose("exec", "-T", "zkv", "cat", "/client/secret").strip()
+    application = Application(tmp_path, "--network=lasting", *SINGLE_APPLICATION)
+    with application.writing(), Client(secret=SecretText(password), timeout_s=60) as kv:
         for disturbance in ("restart", "kill", "down"):
             kv.put(disturbance, "before")
             compose(disturbance)
@@ -186,9 +217,14 @@ def test_single_service_serves_the_host_and_loses_no_write(tmp_path):
             application.wait_for_writes()
             assert kv.get(disturbance) == "before"
     application.assert_nothing_is_lost()
-    with redis.Redis("127.0.0.1", socket_timeout=LIMIT_S) as gateway:
+    with redis.Redis("127.0.0.1", password=password, socket_timeout=LIMIT_S) as gateway:
         assert gateway.eval("return redis.call('GET', KEYS[1])", 1, "key:1") == b"1"
     compose.stop()
+
+    compose("down")
+    podman("volume", "rm", "zkv_zkv-data")
+    volumes = "--volume=zkv_zkv-data:/data", "--volume=zkv_zkv-client:/client"
+    assert "earlier cluster" in run("podman", "run", "--rm", *volumes, "zkv", status=2).stderr
 
 
 def test_cluster_loses_no_write_when_its_services_restart_or_crash(tmp_path):

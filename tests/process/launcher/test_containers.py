@@ -20,9 +20,24 @@ FOLDER = ROOT / "launch" / "containers"
 
 
 @pytest.fixture
-def options(tmp_path, monkeypatch):
+def mount(tmp_path):
+    """Return a function that says which directory of the host is mounted at `tmp_path`."""
+
+    def mount(source):
+        volume = f"31 30 8:1 {source} {tmp_path} rw - ext4 /dev/sda1 rw\n" if source else ""
+        (tmp_path / "mountinfo").write_text(f"30 20 0:40 / / rw - overlay overlay rw\n{volume}")
+
+    mount("/var/lib/docker/volumes/zkv-data/_data")
+    return mount
+
+
+@pytest.fixture
+def options(tmp_path, monkeypatch, mount):
     """Return a function that gives the entry point arguments and variables, and returns what `zkv start` gets."""
     start_arguments = runpy.run_path(str(FOLDER / "entrypoint.py"))["start_arguments"]
+    start_arguments.__globals__.update(MOUNTS=tmp_path / "mountinfo", CLIENT_DIR=str(tmp_path / "client"))
+    (tmp_path / "client").mkdir()
+    monkeypatch.setattr(os.path, "ismount", lambda path: path == str(tmp_path / "client"))
 
     def options(*arguments, **variables):
         monkeypatch.setattr(os, "environ", {"ZKV_RUN_DIR": str(tmp_path / "run"), **variables})
@@ -67,10 +82,50 @@ def test_stored_cluster_keeps_its_size(options, tmp_path):
 
 
 @pytest.mark.parametrize("variables", [{}, {"ZKV_INSECURE": "0"}, {"ZKV_INSECURE": "", "ZKV_SECRET": ""}])
-def test_start_without_a_choice_about_the_secret_is_refused(options, variables, capsys):
+def test_first_start_creates_a_secret_and_shares_only_that_of_the_clients(options, tmp_path, variables, capsys):
+    given = options(**variables)
+    assert (given["insecure"], given["gateway"], given["durability"]) == (False, False, "disk")
+    (member,) = read_secrets(given["secret"], of_member=True)
+    shared = tmp_path / "client" / "secret"
+    assert read_secrets(str(shared)) == (member.for_role(CLIENT),)
+    assert [path.stat().st_mode & 0o777 for path in (Path(given["secret"]), shared)] == [0o600, 0o640]
+    assert read_secrets(options(**variables)["secret"]) == (member,)
+    assert "zkv1" not in "".join(capsys.readouterr())
+
+
+def test_secret_that_the_launcher_has_generated_is_kept(options, tmp_path):
+    (tmp_path / "run" / "data").mkdir(parents=True)
+    succeed("admin", "secret", "new", str(tmp_path / "run" / "data" / "secret"))
+    assert options("--secure")["secret"] == str(tmp_path / "run" / "data" / "secret")
+
+
+def test_gateway_with_passwords_in_clear_text_must_be_permitted(options):
+    permitted = options("--secure", "--insecure")
+    assert (permitted["gateway_port"], bool(permitted["secret"])) == (6379, True)
+    asked_for = options(ZKV_GATEWAY_NAMESPACE="shop")  # `zkv start` refuses this
+    assert (asked_for["gateway_port"], asked_for["insecure"]) == (6379, False)
+
+
+@pytest.mark.parametrize("source", [None, f"/var/lib/docker/volumes/{64 * 'a'}/_data"], ids=["none", "anonymous"])
+def test_new_cluster_without_a_lasting_volume_is_refused(options, mount, tmp_path, source, capsys):
+    mount(source)
     with pytest.raises(SystemExit, match="2"):
-        options("--web", **variables)
-    assert "ZKV_INSECURE=1" in capsys.readouterr().err
+        options()
+    assert "--volume" in capsys.readouterr().err
+    assert options(ZKV_DURABILITY="none")["durability"] == "none"
+    (tmp_path / "run" / "data").mkdir()
+    (tmp_path / "run" / "data" / SPEC_FILE).write_text("{}")
+    assert options()["secret"], "existing data is still served"
+
+
+def test_empty_volume_beside_the_secret_of_an_earlier_cluster_is_refused(options, tmp_path):
+    os.remove(options()["secret"])
+    shutil.rmtree(tmp_path / "run")
+    for _ in range(2):
+        with pytest.raises(SystemExit, match="2"):
+            options()
+    (tmp_path / "client" / "secret").unlink()
+    assert options()["secret"]
 
 
 def test_run_directory_that_the_health_check_would_not_know_is_refused(options, tmp_path, capsys):
@@ -120,6 +175,16 @@ def test_compose_stops_the_manager_before_the_nodes_and_keeps_the_projects_apart
     assert single["name"] != cluster["name"]
     services = cluster["services"]
     assert set(services["manager"]["depends_on"]) == {name for name in services if name.startswith("node")}
+
+
+@pytest.mark.parametrize(
+    "file", [*FOLDER.glob("*.yaml"), ROOT / "examples/shop/compose.yaml"], ids=lambda file: file.name
+)
+def test_no_service_that_starts_by_default_is_insecure(file):
+    import yaml
+
+    services = yaml.safe_load(file.read_text())["services"].values()
+    assert "insecure" not in str([service for service in services if "profiles" not in service]).lower()
 
 
 @pytest.mark.parametrize("file", ["launch/containers/compose.cluster.yaml", "examples/shop/compose.yaml"])
