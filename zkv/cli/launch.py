@@ -32,7 +32,9 @@ from zkv.cli.common.options import (
 from zkv.cli.common.output import echo
 from zkv.cli.common.times import Time
 from zkv.errors import LaunchError, NoAnswer, ZkvError
+from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.spec import MANAGER
+from zkv.runtime.client.discovery import default_run_dir
 from zkv.text.render import as_json, counted
 
 _QUEUE_TIMEOUT_S: Final = 86_400.0
@@ -254,7 +256,9 @@ def stop(yes: bool, run_dir: Path | None) -> None:
     from zkv.launcher.files.data_check import has_node_data
 
     where = f"the cluster in {resolve_run_dir(run_dir)}"
-    data_dir, on, phase = map(resolve_run_dir(run_dir).read().get, ("data_dir", "on", "phase"))
+    record = resolve_run_dir(run_dir).read()
+    data_dir, on, phase = map(record.get, ("data_dir", "on", "phase"))
+    start = _restart_command(resolve_run_dir(run_dir), record)
     if on and not call_launcher(run_dir, do="status")["status"]["data"]:
         data_dir = None
     if not yes and data_dir is None and sys.stdin.isatty():
@@ -269,14 +273,9 @@ def stop(yes: bool, run_dir: Path | None) -> None:
         echo(f"Warning: killed because they did not exit in time: {', '.join(outcome['killed'])}", err=True)
     for file, why in outcome.get("unsaved", {}).items():
         echo(f"Warning: {file} could not be written ({why}): the next start may lack recent changes", err=True)
-    start = "zkv start" + (f" --on {shlex.quote(on)}" if on else "")
-    if on and run_dir is not None:
-        start += f" --run-dir {shlex.quote(str(run_dir))}"
     if unreached:
         text = f"could not reach {', '.join(unreached)}: start and stop the cluster again when that is possible"
         echo(f"Warning: {text}", err=True)
-    if not on and data_dir not in (None, str(resolve_run_dir(run_dir).path / "data")):
-        start += f" --data-dir {shlex.quote(str(data_dir))}"
     state = f"is stopped except on {', '.join(unreached)}" if unreached else "is stopped"
     not_saved = outcome.get("not_saved")
     if not_saved:
@@ -296,6 +295,18 @@ def stop(yes: bool, run_dir: Path | None) -> None:
         echo(f"{where} {state}; `{start}` restarts it with its data")
     else:
         raise CommandFailure(f"{where} {state}, but no data is left in {data_dir}: restore a backup, or use --fresh", 3)
+
+
+def _restart_command(run_dir: RunDir, record: dict[str, Any]) -> str:
+    """Return the command that starts a cluster again as it was started. `record` is its `cluster.json`."""
+    words = ["zkv", "start"]
+    if record.get("on"):
+        words += ["--on", record["on"]]
+    if run_dir.path != Path(default_run_dir()):
+        words += ["--run-dir", str(run_dir.path)]
+    if not record.get("on") and record.get("data_dir") not in (None, str(run_dir.data)):
+        words += ["--data-dir", record["data_dir"]]
+    return shlex.join([*words, *record.get("unkept_flags", ())])
 
 
 @main.command()

@@ -181,6 +181,8 @@ def _greeting(directory: ScratchDirectory, status: dict[str, Any]) -> str:
     else:
         lines = ["In this shell, `zkv start` starts a scratch cluster."]
     lines += [f"{label}: {status[name]['address']}" for name, label in _LABELS.items() if name in status]
+    if "web" in status and directory.run_dir.read().get("secret"):
+        lines.append("`zkv env --web` prints the address of the web page with its token.")
     lines.append(f"This shell is in {directory.path}. Type exit to delete that directory and the cluster.")
     return "\n".join(lines)
 

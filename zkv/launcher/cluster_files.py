@@ -96,6 +96,7 @@ class ClusterFiles:
             "secret": self._spec.secret_file,
             "data_dir": self._spec.data_dir,
             "on": self._spec.remote.on if self._spec.remote else None,
+            "unkept_flags": self._spec.unkept_flags,
             "manager": self._manager_record(),
             "nodes": [node.record() for node in self._cluster.nodes.children()],
         }

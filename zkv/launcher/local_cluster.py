@@ -28,6 +28,7 @@ from zkv.launcher.files.backup_schedule import BackupOptions
 from zkv.launcher.files.resume import Options
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.files.spec_builder import build_spec
+from zkv.launcher.services import with_password, with_token
 from zkv.launcher.spec import MANAGER, Autoscale, web_flags
 from zkv.runtime.clock import now_ms
 from zkv.runtime.files.places import expand_home
@@ -57,9 +58,10 @@ class LocalCluster:
     Attributes:
         manager: the manager's endpoint, which stays the same when the manager is restarted.
         secret: the path of the cluster's secret file, or "" if the cluster has no secret.
-        dashboard: the URL of the web page, or None if the cluster was started without `web`.
-        gateway_url: the URL for Redis clients, or None if the cluster was started without `gateway`. It has no
-            password, which a `secure` cluster needs (docs/reference/gateway.md).
+        dashboard: the URL of the web page with its token, or None if the cluster was started without `web`.
+        gateway_url: the URL for Redis clients, or None if the cluster was started without `gateway`. If you have
+            asked for a secret with `secure` or `secret`, the URL has no password, so that each client can give its own
+            (docs/reference/gateway.md). Otherwise it has all that a client needs.
     """
 
     def __init__(
@@ -95,6 +97,7 @@ class LocalCluster:
         restore: bool = False,
         fresh: bool = False,
         reshard: bool = False,
+        allow_lost_shards: bool = False,
         **settings: int | Duration | str,
     ) -> None:
         """Start the cluster.
@@ -116,17 +119,21 @@ class LocalCluster:
         include the replay of stored data.
 
         `data_dir` stores the data, so that another `LocalCluster` can resume from it; without it the data is in memory
-        only. If it already holds data, every option that is not given keeps its previous value, and False turns off
-        `respawn`, `autoscale`, `shard_map`, `web`, `gateway` and `backup_dir`. With a `data_dir`, `durability` says
-        what an acknowledged write survives: a power failure ("disk", the default at each start) or only a crash of all
-        processes ("process"). `restore` confirms that `data_dir` is a copy or backup that this cluster should use.
-        `fresh` deletes the data in it.
+        only. With a `data_dir`, `durability` says what an acknowledged write survives: a power failure ("disk", the
+        default) or only a crash of all processes ("process"). If the directory already holds data, every option that is
+        not given keeps its previous value, except for `durability` and `secure=False`. False turns off `respawn`,
+        `autoscale`, `shard_map`, `web`, `gateway` and `backup_dir`. `restore` confirms that `data_dir` is a copy or
+        backup that this cluster should use. `fresh` deletes the data in it.
 
-        With other `nodes` or `replicas` than before, the start waits until the data has moved, and
-        drains surplus nodes. If that cannot be completed, the cluster runs, and a RuntimeWarning gives the reason.
-        Other `shards` than before are refused, unless `reshard` allows the change (docs/operating/resharding.md).
-        If `replicas` was never given, it rises with `nodes` up to its default. If a disk is too full for writes, the
-        cluster serves reads, and a RuntimeWarning names the nodes that refuse writes.
+        A missing `data_dir` is created, unless `run_dir` records that the last cluster stored its data there; the start
+        then needs `fresh`. If some shards cannot be served, the constructor stops the cluster and raises LaunchError.
+        With `allow_lost_shards`, the cluster keeps running instead, so that you can repair it. If a disk is too full
+        for writes, the cluster serves reads, and a RuntimeWarning names the nodes that refuse writes.
+
+        With other `nodes` or `replicas` than before, the start waits until the data has moved, and drains surplus
+        nodes. If that cannot be completed, the cluster runs, and a RuntimeWarning gives the reason. Other `shards` than
+        before are refused, unless `reshard` allows the change (docs/operating/resharding.md). If `replicas` was never
+        given, it rises with `nodes` up to its default.
 
         `backup_dir` turns on automatic backups (docs/operating/backup.md). `backup_every` is their interval, in seconds
         or as text such as `"15m"`, and defaults to an hour. `backup_keep` is their number, and defaults to 24.
@@ -135,13 +142,12 @@ class LocalCluster:
         (docs/operating/security.md). It is on by default if there is a `data_dir`, unless ZKV_INSECURE=1 is set. A
         secret is generated unless `secret` names a file.
 
-        `web` serves a live page at
-        `dashboard`; `allow_changes` lets the page edit keys, and `allow_faults` lets it inject faults
-        (docs/operating/monitoring.md). `gateway` serves Redis clients at `gateway_url` (docs/guide/gateway.md).
-        `gateway_namespace` implies `gateway`, and names the namespace of its database 0, which defaults to `"redis"`. A
-        name in braces, such as `"{redis}"`, keeps all its keys in one shard. `gateway_hold` also implies `gateway`, and
-        says which commands wait for the end of an outage instead of failing: all ("always"), none ("never"), or
-        blocking commands and those of known task queues ("auto", the default).
+        `web` serves a live page at `dashboard`; `allow_changes` lets the page edit keys, and `allow_faults` lets it
+        inject faults (docs/operating/monitoring.md). `gateway` serves Redis clients at `gateway_url`
+        (docs/guide/gateway.md). `gateway_namespace` implies `gateway`, and names the namespace of its database 0, which
+        defaults to `"redis"`. A name in braces, such as `"{redis}"`, keeps all its keys in one shard. `gateway_hold`
+        also implies `gateway`, and says which commands wait for the end of an outage instead of failing: all
+        ("always"), none ("never"), or blocking commands and those of known task queues ("auto", the default).
 
         Raises SettingError for invalid or conflicting settings, and LaunchError if the cluster cannot be started.
         """
@@ -229,11 +235,19 @@ class LocalCluster:
         self.launcher_pid: int = launcher.process.pid
         self.manager: str = launcher.status["manager"]["endpoint"]
         self.secret: str = built.spec.secret_file
-        self.dashboard: str | None = launcher.status.get("web", {}).get("address")
+        self._page_url: str | None = launcher.status.get("web", {}).get("address")
+        self.dashboard: str | None = None
         self.gateway_url: str | None = launcher.status.get("gateway", {}).get("address")
         self._finalizer = weakref.finalize(
             self, _stop_cluster, os.getpid(), launcher, self._run_dir, self._temporary, data_path
         )
+        if "lacks_data" in launcher.status and not allow_lost_shards:
+            self.close()
+            raise LaunchError(_describe_lost_shards(launcher.status, data_path))
+        if self._page_url is not None:
+            self.dashboard = with_token(self._page_url, self.secret)
+        if self.gateway_url is not None and built.spec.has_default_secret:
+            self.gateway_url = with_password(self.gateway_url, self.secret)
         notes = [*built.warnings, *built.notes]
         notes += [f"{name}: {why}" for name, why in launcher.status.get("warnings", {}).items()]
         try:
@@ -505,12 +519,12 @@ class LocalCluster:
         return f"<LocalCluster of {len(self.names)} nodes, {state}>"
 
     def _repr_html_(self) -> str:
-        """Render the cluster's status for notebooks."""
+        """Render the cluster's status for notebooks. They are saved and shared, so the link has no token."""
         try:
             with self._admin(1.0) as link:
-                return status_table(link.status(), self.dashboard)
+                return status_table(link.status(), self._page_url)
         except ZkvError as error:
-            return table(str(error), (), (), self.dashboard if self._finalizer.alive else None)
+            return table(str(error), (), (), self._page_url if self._finalizer.alive else None)
 
     def _admin(self, timeout_s: float = 10.0) -> AdminLink:
         from zkv.runtime.client.admin_link import AdminLink
@@ -562,6 +576,15 @@ class LocalCluster:
 def _is_insecure_by_variable() -> bool:
     """Return whether ZKV_INSECURE is set to one of the values that the commands take as true."""
     return os.environ.get("ZKV_INSECURE", "").strip().lower() in ("1", "true", "t", "yes", "y", "on")
+
+
+def _describe_lost_shards(status: dict[str, Any], data_dir: str | None) -> str:
+    reasons = "".join(f" ({name}: {why})" for name, why in status.get("warnings", {}).items())
+    return (
+        f"some shards cannot be served, because their current data is missing from {data_dir}{reasons}: put the "
+        "nodes' directories back, or start with allow_lost_shards=True, which serves the other shards, and follow the "
+        "advice of `zkv status --manager ADDRESS`"
+    )
 
 
 def _stop_cluster(

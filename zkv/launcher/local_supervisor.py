@@ -20,7 +20,7 @@ from zkv.launcher.backoff import Backoff
 from zkv.launcher.control.channel import ControlReply
 from zkv.launcher.files.datadir import open_data_dir, spec_files
 from zkv.launcher.files.disk_writer import Content
-from zkv.launcher.files.last_start import record_of_start
+from zkv.launcher.files.last_start import check_not_missing, record_of_start
 from zkv.launcher.files.logfile import last_line, logger
 from zkv.launcher.files.switch import discard_replaced
 from zkv.launcher.fixed_ports import OF_NODES, port_flags
@@ -52,14 +52,18 @@ class LocalSupervisor(Supervisor):
 
     def _prepare(self, cleanup: ExitStack) -> dict[str, NodeTraits]:
         cleanup.callback(self._close_port)
-        # Reserve the port before the data is modified, so that a start that fails deletes nothing.
-        previous = cleanup.enter_context(open_data_dir(self.spec, self._files.data_lock, self._reserve_port))
+        previous = cleanup.enter_context(open_data_dir(self.spec, self._files.data_lock, self._before_changes))
         if self.spec.data_dir is not None and not self.spec.fresh:
             from zkv.launcher.files.rollback import Rollback
 
             rollback = Rollback(self.spec, Path(self.spec.data_dir), is_resuming=bool(previous))
             cleanup.callback(self._undo_failed_start, rollback.apply)
         return previous
+
+    def _before_changes(self) -> None:
+        """Take the steps that may refuse the start, so that a start that fails deletes nothing."""
+        check_not_missing(self.spec, self.run_dir)
+        self._reserve_port()
 
     def _undo_failed_start(self, undo: Callable[[], None]) -> None:
         if not self._has_run and self._files.data_lock is not None and self._files.data_lock.is_held:

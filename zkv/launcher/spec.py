@@ -169,6 +169,8 @@ class ClusterSpec:
     """The other ports that are fixed (`zkv.launcher.fixed_ports`). None of them is 0 or empty."""
     no_direct: bool = False
     """Whether the nodes offer no direct connections. It is not stored."""
+    unkept_flags: Sequence[str] = field(default_factory=list, compare=False)
+    """The flags of this start that the next one does not inherit, and that `zkv stop` therefore repeats."""
     remote: Remote | None = None
     """If set, the cluster runs on other machines, and `data_dir` holds only the launcher's own files."""
     web: Sequence[str] | None = None

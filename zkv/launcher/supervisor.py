@@ -181,6 +181,7 @@ class Supervisor(ABC):
         is no longer its parent. `on_progress` receives lines of text during a long start, and `printer` prints
         the logs. Raises LaunchError if the cluster could not be started; no process is left running then.
         """
+        os.umask(0o077)  # this process is only the launcher, and all its children inherit the mask
         self._start_watch.progress = StartProgress(on_progress, time.monotonic())
         try:
             self.run_dir.acquire()
@@ -412,7 +413,10 @@ class Supervisor(ABC):
     def _fail_without_data(self) -> None:
         advice = recovery_advice(self.spec.data_dir)
         if self.spec.remote is not None:
-            advice = "use --restore if the nodes' directories are copies, or run `zkv admin recover PATH` on them"
+            advice = (
+                f"mount the disks that hold {self.spec.remote.directory}, use --restore if the nodes' directories are "
+                "copies, or run `zkv admin recover PATH` on them. To start an empty cluster, add --fresh"
+            )
         self._fail(f"none of the stored data could be served: {advice}")
 
     def _fail(self, message: str, exit_status: int = 3) -> None:

@@ -1,4 +1,4 @@
-"""Read and repair the files that releases before 0.7 have left in a run directory.
+"""Read the files that releases before 0.7 have left in a run directory.
 
 `last-start.json` and `cluster.json` are converted as they are read, because every successful start replaces them.
 """
@@ -7,11 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from pathlib import Path  # `zkv-client` imports this module, and pathlib is slow to import
+from typing import Any
 
 
 def current_last_start(stored: dict[str, Any]) -> dict[str, Any]:
@@ -34,11 +30,3 @@ def is_copied_without_origin(cluster: Mapping[str, Any], run_dir: str | os.PathL
         return False
     original = os.path.dirname(str(cluster.get("data_dir")))
     return os.path.isdir(original) and os.path.isdir(run_dir) and not os.path.samefile(original, run_dir)
-
-
-def hide_logged_tokens(run_dir: Path) -> None:
-    """Let only the owner read the logs of the web page that have its token, which releases before 0.4 logged."""
-    for log in run_dir.glob("web.log*"):
-        with suppress(OSError), log.open("rb") as lines:
-            if any(b"?token=" in line for line in lines):
-                log.chmod(0o600)

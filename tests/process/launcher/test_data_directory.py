@@ -153,7 +153,9 @@ def test_remaining_shards_are_served_after_disk_loss(tmp_path: Path) -> None:
     with LocalCluster(nodes=2, replicas=1, shards=8, data_dir=tmp_path) as cluster, cluster.client() as kv:
         kv.mput(dict.fromkeys(keys, 1))
     shutil.rmtree(tmp_path / "server2")
-    again = LocalCluster(nodes=2, replicas=1, shards=8, data_dir=tmp_path, start_timeout_s=6.0)
+    with pytest.raises(LaunchError, match="allow_lost_shards"):
+        LocalCluster(data_dir=tmp_path, start_timeout_s=6.0)
+    again = LocalCluster(data_dir=tmp_path, start_timeout_s=6.0, allow_lost_shards=True)
     with again as cluster, cluster.client() as kv:
         assert "lacks_data" in cluster.status()
         assert "read the log of server2" in succeed("admin", "status", "--manager", cluster.manager)

@@ -1,6 +1,7 @@
 """A start without --data-dir resumes the last cluster of its run directory, or is refused."""
 
 import json
+import shlex
 import shutil
 import subprocess
 from contextlib import contextmanager
@@ -11,6 +12,9 @@ from tests.compat.releases import LAST, is_available, source_of
 from tests.process.launcher.test_restart import files_in
 from tests.process.support import STEADY, WAIT_S, as_flags, command, environment, succeed
 from zkv import Client, LocalCluster
+from zkv.errors import SettingError
+from zkv.launcher.remote.data_locations import DataLocations
+from zkv.launcher.spec import Remote
 
 pytestmark = pytest.mark.process
 
@@ -84,7 +88,7 @@ def test_moved_directory_is_refused_until_its_new_location_is_given_once(run_dir
 
 @pytest.mark.parametrize("last", ["stored", "in memory", "of release 0.6"])
 def test_default_directory_without_its_disk_is_refused_until_that_is_back(run_dir, tmp_path, last):
-    with started(run_dir) as kv:
+    with started(run_dir, secret=run_dir / "data/secret") as kv:
         kv.put("color", "green")
     if last == "in memory":
         LocalCluster(1, shards=4, run_dir=run_dir, **STEADY).close()
@@ -98,33 +102,61 @@ def test_default_directory_without_its_disk_is_refused_until_that_is_back(run_di
     data.mkdir()
     assert_refused(run_dir, naming="--fresh")
     away.rename(data)
-    assert_resumes(run_dir, "")
+    assert_resumes(run_dir, data / "secret")
 
 
-def test_deliberate_ways_to_start_empty_work_and_warn_unless_fresh_is_given(run_dir):
-    def warns(*flags):
-        done = start(run_dir, *flags)
-        assert done.returncode == 0, done.stderr
-        succeed("launch", "stop", "--yes", f"--run-dir={run_dir}")
-        return "Warning: this is a new, empty cluster" in done.stdout
-
-    def empty():
-        shutil.rmtree(data)
-        data.mkdir()
-
+def test_missing_data_is_refused_in_every_form_unless_fresh_is_given(run_dir):
     data = run_dir / "data"
     data.mkdir(parents=True)
-    assert not warns("--durability=none")
-    assert not warns()
+    with started(run_dir, "--durability=none", secret=run_dir / "secret"):
+        pass
+    with started(run_dir, secret=data / "secret") as kv:
+        kv.put("color", "green")
     shutil.rmtree(data)
+    assert_refused(run_dir, naming="--fresh")
+    assert_refused(run_dir, f"--data-dir={data}", naming="--fresh")
     assert start(run_dir, "--restore").returncode == 2  # a start that fails creates the folder
-    assert warns()
-    shutil.rmtree(data)
-    assert warns()
-    empty()
-    assert warns(f"--data-dir={data}")
-    empty()
-    assert not warns("--fresh")
+    assert_refused(run_dir, naming="--fresh")
+    (data / "server1").mkdir()  # like the mount point of one node's disk
+    refused = start(run_dir)
+    assert (refused.returncode, "--fresh" in refused.stderr) == (2, True)
+    with started(run_dir, "--fresh", secret=data / "secret") as kv:
+        assert kv.count() == 0
+
+
+def test_local_cluster_refuses_the_missing_data_of_its_run_directory(run_dir, disk, tmp_path):
+    disk.rename(tmp_path / "away")
+    with pytest.raises(SettingError, match="fresh=True"):
+        LocalCluster(run_dir=run_dir, data_dir=disk)
+    assert not disk.exists()
+    with LocalCluster(1, shards=4, run_dir=run_dir, data_dir=disk, fresh=True, **STEADY) as cluster:
+        assert cluster.secret == str(disk / "secret")
+
+
+def test_command_that_stop_recommends_starts_the_same_cluster(run_dir, tmp_path):
+    with started(run_dir, f"--data-dir={tmp_path / 'my disk'}", "--durability=process", "--insecure") as kv:
+        kv.put("color", "green")
+        stopped = succeed("launch", "stop", f"--run-dir={run_dir}")
+        _, *arguments = shlex.split(stopped.split("`")[1])
+        succeed("launch", *arguments, "--detach")
+        plan = json.loads((tmp_path / "my disk/plan.json").read_text())
+        assert (plan["durability"], plan["secure"], plan["options"]["port"]) == ("process", False, 0)
+    assert_resumes(run_dir, tmp_path / "my disk/secret")
+    assert json.loads((tmp_path / "my disk/plan.json").read_text())["durability"] == "disk"
+
+
+@pytest.mark.parametrize("folder", ["ssh", "slurm"])
+def test_start_does_not_overlook_data_on_other_machines(run_dir, tmp_path, folder):
+    on = f"ssh:{tmp_path / 'hosts'}" if folder == "ssh" else "slurm"
+    (run_dir / folder).mkdir(parents=True)
+    (run_dir / folder / "plan.json").write_text("{}")
+    DataLocations(Remote(on, directory="/shared")).write(run_dir / folder)
+    refused = start(run_dir)
+    assert (refused.returncode, f"--on {on}" in refused.stderr) == (2, True)
+    shutil.rmtree(run_dir / folder)
+    (run_dir / f"{folder}.used").touch()
+    refused = start(run_dir, f"--on={on}")
+    assert (refused.returncode, "places.json" in refused.stderr) == (2, True)
 
 
 def test_fresh_leaves_the_last_data_directory_alone_and_keeps_encryption(run_dir, disk):

@@ -243,14 +243,38 @@ def test_slurm_example_job_shares_results_between_ranks(site: Site) -> None:
 @on_slurm
 @pytest.mark.slow
 def test_slurm_cluster_survives_cancelled_steps_and_launcher_exits_with_job(site: Site) -> None:
-    site.run("zkv-launch start --on slurm --nodes 3 --detach && zkv-client put key value")
+    site.run("zkv-launch start --on slurm --nodes 3 --durability none --detach && zkv-client put key value")
     trial = Trial(site)
     leader = trial.health()["leader"]
     first, second, _ = sorted(trial.status()["managers"], key=lambda manager: manager["endpoint"] != leader)
     name = first["name"].replace("manager", "server")
     trial.strike("two", name, lambda _: site.run(f"scancel {first['job']} {second['job']}"), 3)
-    site.run("zkv-client get key && zkv-launch stop && salloc -N2 zkv-launch start --on allocation --detach")
+    site.run("zkv-client get key && zkv-launch stop")
+    assert "--durability none" in site.run("zkv-launch start --on slurm --detach", 2)
+    site.run("salloc -N2 zkv-launch start --on allocation --durability none --detach")
     until(lambda: not trial.run_dir.read(), "the launcher has exited")
+
+
+@on_ssh
+@pytest.mark.slow
+@pytest.mark.parametrize("hosts", [HOSTS[:3]], ids=["three hosts"])
+def test_ssh_cluster_is_refused_until_its_disks_are_mounted(site: Site) -> None:
+    start = "zkv-launch start --on ssh:hosts --detach"
+    site.run(f"printf 'alpha\\nbeta\\ngamma\\n' > hosts; {start} && zkv-client put key value && zkv-launch stop")
+    wait_until_idle(site)
+    disks = [*site.home.glob("*/.zkv/clusters")]
+    assert len(disks) == 3
+    assert not [path for disk in disks for path in disk.rglob("*") if path.stat().st_mode & 0o077]
+    for disk in disks:
+        disk.rename(disk.with_name("away"))
+    assert "mount" in site.run(start, 3)
+    wait_until_idle(site)
+    for disk in disks:
+        shutil.rmtree(disk)
+        disk.with_name("away").rename(disk)
+    site.run(start)
+    assert site.run("zkv-client get key --raw") == "value"
+    site.run("zkv-launch stop")
 
 
 @on_ssh
@@ -279,7 +303,8 @@ def test_ssh_cluster_recovers_from_lost_files_and_hung_agent(site: Site) -> None
 @pytest.mark.slow
 def test_slurm_jobs_get_the_users_partition_and_added_nodes_get_separate_machines(site: Site) -> None:
     site.run("scontrol create PartitionName=other Nodes=ALL")
-    site.run("SLURM_PARTITION=other zkv-launch start --on slurm --nodes 3 --detach && zkv-launch add 2")
+    site.run("SLURM_PARTITION=other zkv-launch start --on slurm --nodes 3 --durability none --detach")
+    site.run("zkv-launch add 2")
     assert sorted(node["host"] for node in Trial(site).status()["nodes"]) == sorted(HOSTS)
     assert set(site.run("squeue -h -t all -o %P").split()) == {"other"}
     job = Trial(site).node("server1")["job"].partition(".")[0]
@@ -302,7 +327,7 @@ def test_job_state_reads_the_answers_of_a_real_controller(site: Site, monkeypatc
 @on_slurm
 @pytest.mark.slow
 def test_cluster_on_slurm_survives_a_controller_that_does_not_answer(site: Site) -> None:
-    site.run("zkv-launch start --on slurm --nodes 3 --detach && zkv-client put key value")
+    site.run("zkv-launch start --on slurm --nodes 3 --durability none --detach && zkv-client put key value")
     trial, controller = Trial(site), int((site.home / "slurmctld.pid").read_text())
     node = trial.node("server3")
     agent = int(site.run(f"ps -o ppid= -p {node['pid']}"))
@@ -318,7 +343,7 @@ def test_cluster_on_slurm_survives_a_controller_that_does_not_answer(site: Site)
 @on_slurm
 @pytest.mark.slow
 def test_node_on_a_silent_slurm_machine_is_replaced_once_no_shard_needs_it(site: Site) -> None:
-    site.run("zkv-launch start --on slurm --nodes 3 --detach && zkv-client put key value")
+    site.run("zkv-launch start --on slurm --nodes 3 --durability none --detach && zkv-client put key value")
     trial = Trial(site)
     trial.strike("silent", "server3", lambda node: site.network.cut(node["host"]), 3)
     assert site.run("zkv-client get key --raw") == "value"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -13,7 +14,7 @@ import click
 from click.core import ParameterSource
 
 from zkv.cli.commands.remote_options import build_remote, check_options, memory_limit_for, remote_options
-from zkv.cli.commands.start_report import NEW_CLUSTER, print_ready, start_notes
+from zkv.cli.commands.start_report import print_ready, start_notes
 from zkv.cli.common.backup_options import backup_options
 from zkv.cli.common.launcher_context import resolve_run_dir, run_dir_option
 from zkv.cli.common.options import CommandFailure, UserPath, select_settings, setting_options, was_given
@@ -108,8 +109,8 @@ Examples:
   zkv start --memory-limit 256MiB --eviction lru                    evict keys at the memory limit
   zkv start --memory-limit 256MiB --overflow disk                   spill values to disk at the memory limit
   zkv start --on ssh:hosts --detach                                 run a node on each host in the file
-  zkv start --on slurm --nodes 12 --cpus 2 --mem 8G --time 2:00:00 --detach
-  zkv start --on allocation --detach                                run inside an sbatch script
+  zkv start --on slurm --nodes 12 --cpus 2 --mem 8G --time 2:00:00 --data-dir ~/zkv-data --detach
+  zkv start --on allocation --durability none --detach              run inside an sbatch script
 
 A cluster on other machines always has a secret and three managers, and replaces crashed nodes.
 
@@ -373,7 +374,7 @@ def start(
 ) -> None:
     """Start a manager and N storage nodes."""
     from zkv.launcher.files import switch
-    from zkv.launcher.files.last_start import LastStart, data_dir_to_resume, read_last_start, was_last_used
+    from zkv.launcher.files.last_start import LastStart, data_dir_to_resume, read_last_start
     from zkv.launcher.files.spec_builder import build_spec
     from zkv.launcher.scratch import is_scratch_cluster
 
@@ -419,7 +420,7 @@ def start(
         if bind:
             raise click.UsageError("--bind (ZKV_BIND) cannot be used with --on, which chooses each machine's address")
         kept = str(directory.path / ("ssh" if on.startswith("ssh:") else "slurm"))
-        remote, size, fresh = _resolve_remote(settings, kept, data_dir, durability, fresh=fresh)
+        remote, size, fresh = _resolve_remote(settings, directory, kept, data_dir, durability, fresh=fresh)
         nodes = size if nodes is None else nodes
         secure = True
         respawn = True
@@ -465,12 +466,12 @@ def start(
         no_direct=no_direct,
         bind=parse_bind(bind),
         insecure=insecure,
+        unkept_flags=_unkept_flags(context),
     )
     spec = built.spec
+    if not on and not data_dir and kept and not (fresh or restore or built.previous):
+        _check_no_remote_data(directory)
     notes = start_notes(built, options, last, has_data_dir=bool(data_dir))
-    is_new_cluster = not fresh and built.previous is None
-    if kept and is_new_cluster and was_last_used(kept, directory):
-        notes.insert(0, NEW_CLUSTER.format(data_dir=kept))
 
     def ready(status: dict[str, Any]) -> None:
         print_ready(spec, status, notes, detached=detach, has_old_data=built.previous is not None)
@@ -521,6 +522,44 @@ def _reachable_run_dir(run_dir: Path | None) -> RunDir:
     return directory
 
 
+def _check_no_remote_data(run_dir: RunDir) -> None:
+    """Raise SettingError if a new, local cluster would take the place of one that has data on other machines."""
+    from zkv.launcher.files.datadir import SPEC_FILE
+    from zkv.launcher.remote.data_locations import DataLocations
+
+    for folder in (run_dir.path / "ssh", run_dir.path / "slurm"):
+        places = DataLocations.read(folder) if (folder / SPEC_FILE).exists() else None
+        if places is not None and places.remote.directory:
+            raise SettingError(
+                f"the cluster in {run_dir} has its data on other machines: start it with --on "
+                f"{shlex.quote(places.remote.on)}. To start an empty cluster on this machine instead, add --fresh, "
+                "which leaves that data alone"
+            )
+
+
+def _unkept_flags(context: click.Context) -> list[str]:
+    """Return the options on the command line that the next start needs again, to run the cluster in the same way."""
+    typed = {
+        name: value
+        for name, value in context.params.items()
+        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+    }
+    flags = []
+    if typed.get("port") == 0:
+        flags += ["--port", "0"]
+    if typed.get("bind"):
+        flags += ["--bind", typed["bind"]]
+    if typed.get("durability") == "process":
+        flags += ["--durability", "process"]
+    if typed.get("insecure"):
+        flags.append("--insecure")
+    if typed.get("secure") is False:
+        flags.append("--no-secure")
+    if typed.get("no_direct"):
+        flags.append("--no-direct")
+    return flags
+
+
 def _run_and_print_logs(spec: ClusterSpec, ready: Callable[[dict[str, Any]], None]) -> None:
     """Run the launcher in the foreground. All output goes through the printer, so that it cannot stall the launcher."""
     from zkv.launcher.factory import create_supervisor
@@ -532,7 +571,7 @@ def _run_and_print_logs(spec: ClusterSpec, ready: Callable[[dict[str, Any]], Non
 
 
 def _resolve_remote(
-    given: dict[str, Any], kept: str, data_dir: str | None, durability: str, *, fresh: bool
+    given: dict[str, Any], run_dir: RunDir, kept: str, data_dir: str | None, durability: str, *, fresh: bool
 ) -> tuple[Remote, int | None, bool]:
     """Return the remote settings, the number of machines (None to keep the last), and whether to start empty."""
     from zkv.launcher.files.datadir import LOCATIONS_FILE, SPEC_FILE, previous_cluster
@@ -540,7 +579,8 @@ def _resolve_remote(
     from zkv.launcher.remote.data_locations import DataLocations
 
     places = DataLocations.read(Path(kept))
-    if places is None and not fresh and Path(kept, SPEC_FILE).exists():
+    had_data = Path(kept, SPEC_FILE).exists() or run_dir.used_marker(Path(kept)).exists()
+    if places is None and had_data and not fresh:
         raise SettingError(
             f"{kept}/{LOCATIONS_FILE}, which records the data's location, is missing: restore it. The data is still "
             "on the hosts; --fresh starts an empty cluster without it"

@@ -24,10 +24,6 @@ if TYPE_CHECKING:
     from zkv.launcher.files.spec_builder import BuiltSpec
 
 _MISSING_DATA: Final = "Some shards are not served because their data is missing. `zkv status` says what to do."
-NEW_CLUSTER: Final = (
-    "Warning: this is a new, empty cluster, because the data of the last one is missing from {data_dir}. If you have "
-    "not deleted that data, stop this cluster and mount the disk."
-)
 
 
 def start_notes(built: BuiltSpec, options: Options, last: LastStart, *, has_data_dir: bool) -> list[str]:
@@ -53,6 +49,10 @@ def _inheritance_notes(built: BuiltSpec, options: Options) -> list[str]:
         last_bind = previous.get("options", {}).get("bind")
         if last_bind:
             notes.append(f"Note: --bind {last_bind} is not kept, so the cluster listens only on loopback.")
+    if previous.get("durability") == "process" and options.durability is None and built.spec.durability == "disk":
+        notes.append("Note: --durability process is not kept, so each write now waits for the disk.")
+    if previous and not previous.get("secure") and built.spec.has_default_secret:
+        notes.append("Note: the cluster now has a secret, which other accounts need. --insecure runs it without one.")
     if previous and "options" not in previous:
         notes.append(
             "Note: this data has no record of --respawn, --no-manager-restart, --autoscale, --web and --port. "
@@ -127,9 +127,8 @@ def print_ready(
             f"Encryption is on. Your commands and programs find the secret in {display_path(Path(spec.secret_file))}."
         )
         lines.append("To give an application access: zkv admin user add NAME --write NAMESPACE --output FILE")
-        if "gateway" in status:
-            granted = shlex.quote(spec.gateway_namespace or GATEWAY_NAMESPACE)
-            lines.append(f"For Redis clients, grant `{granted}`; the password is: zkv admin secret text FILE")
+    if spec.secure:
+        lines += _describe_services(spec)
     if spec.is_exposed:
         lines += _describe_exposure(spec, manager)
     backup = spec.backup
@@ -143,6 +142,17 @@ def print_ready(
         echo("\n".join(lines))
     except OSError:
         pass  # the output is closed, which must not stop the cluster
+
+
+def _describe_services(spec: ClusterSpec) -> list[str]:
+    """Return the lines that lead to the password and the token. They omit both, because the output may be a log."""
+    lines = []
+    if spec.gateway:
+        granted = shlex.quote(spec.gateway_namespace or GATEWAY_NAMESPACE)
+        lines.append(f"`zkv env --gateway` prints the URL with a password; with --user NAME, grant it `{granted}`.")
+    if spec.web is not None:
+        lines.append("`zkv env --web` prints the address of the web page with its token.")
+    return lines
 
 
 def _describe_exposure(spec: ClusterSpec, manager: str) -> list[str]:

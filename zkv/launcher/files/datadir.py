@@ -29,6 +29,7 @@ from zkv.launcher.files.data_check import check_data, dangling_link, node_direct
 from zkv.launcher.files.dir_lock import DirectoryLock
 from zkv.launcher.files.disk_writer import Content
 from zkv.launcher.files.links import check_not_shared
+from zkv.launcher.files.privacy import DATA_ENTRIES, make_private
 from zkv.launcher.files.spec_recovery import rebuild_spec_fields, traits_of
 from zkv.launcher.spec import MANAGER, Autoscale, ClusterSpec, NodeTraits
 from zkv.migrations.plans import convert_plan, current_plan, without_stray_nodes
@@ -246,6 +247,7 @@ def open_data_dir(
                 _check_deletable(data_dir)
             members = {} if spec.fresh else _resumed_members(spec, data_dir)
             before_changes()
+            make_private(data_dir, DATA_ENTRIES)
             release_kept_space(data_dir / MANAGER)  # the launcher writes its files before the manager starts
             if spec.fresh:
                 delete(data_dir)

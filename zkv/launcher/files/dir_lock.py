@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from zkv.runtime.files.directories import make_directory
 from zkv.runtime.files.lock import open_locked
 
 
@@ -31,7 +32,7 @@ class DirectoryLock:
         """
         if self.is_held:
             return
-        self._file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_directory(self._file.parent)
         fd = open_locked(self._file)
         for deleted in [fd for fd in self._fds if not os.fstat(fd).st_nlink]:
             self._fds.remove(deleted)

@@ -25,6 +25,10 @@ from zkv.migrations.run_directories import current_last_start
 from zkv.runtime.files.format_version import check_version
 
 _VERSION: Final = 1
+_MISSING: Final = (
+    "no data can be read there: mount its disk, or give its new location with --data-dir, and add --restore if it was "
+    "copied or moved to another file system. To start an empty cluster, add --fresh (in Python: fresh=True)"
+)
 
 
 class LastStart(NamedTuple):
@@ -93,8 +97,6 @@ def data_dir_to_resume(last: LastStart, run_dir: RunDir, *, restore: bool) -> st
     Raises SettingError if the start might otherwise serve another cluster than the user means.
     """
     if not last.data_dir:
-        if last.used_default and not restore:  # a restore has its own check for missing data
-            _check_default_is_mounted(run_dir)
         return str(run_dir.data)
     has_data = False
     dangling = ""
@@ -117,30 +119,23 @@ def data_dir_to_resume(last: LastStart, run_dir: RunDir, *, restore: bool) -> st
     elif dangling:
         problem = dangling
     else:
-        problem = (
-            "no data can be read there: mount its disk, or give its new location with --data-dir, and add "
-            "--restore if it was copied or moved to another file system. To start an empty cluster, give --data-dir "
-            "with an empty directory"
-        )
+        problem = _MISSING
     raise SettingError(f"the last cluster in {run_dir} stored its data in {last.data_dir}, but {problem}")
 
 
-def _check_default_is_mounted(run_dir: RunDir) -> None:
-    """Raise SettingError if `data/` looks like a mount point or a link whose disk is missing."""
-    if not os.path.lexists(run_dir.data):
-        return  # deleting the folder is a documented way to start a new cluster
-    if os.path.exists(run_dir.data / "lock"):
-        return  # a launcher has used this very directory, so `check_data` can judge it
+def check_not_missing(spec: ClusterSpec, run_dir: RunDir) -> None:
+    """Raise SettingError if the last cluster stored its data where this start would create an empty one."""
+    if spec.data_dir is None or spec.fresh or spec.restore:  # a restore has its own check for missing data
+        return
+    if not _was_last_used(spec.data_dir, run_dir):
+        return
     with suppress(OSError):
-        if has_node_data(run_dir.data):
+        if has_node_data(Path(spec.data_dir)):
             return
-    raise SettingError(
-        f"the last cluster in {run_dir} stored its data in {run_dir.data}, but no data can be read there: mount its "
-        "disk, or give its new location with --data-dir. To start an empty cluster, add --fresh"
-    )
+    raise SettingError(f"the last cluster in {run_dir} stored its data in {spec.data_dir}, but {_MISSING}")
 
 
-def was_last_used(data_dir: str, run_dir: RunDir) -> bool:
+def _was_last_used(data_dir: str, run_dir: RunDir) -> bool:
     """Return whether the last cluster of a run directory that stored data is known to have done so in `data_dir`."""
     try:
         last = read_last_start(run_dir)

@@ -7,12 +7,14 @@
     cuts.json       the simulated partitions, if any (`zkv.runtime.partition_file`; mode 0600)
     user-NAME.secret the secret of a user, written by `zkv launch env --user NAME` (mode 0600)
     last-start.json where the data of the last cluster is (`zkv.launcher.files.last_start`)
+    ssh/, slurm/    the launcher's own files of a cluster on other machines
+    ssh.used, …     records that this folder has described stored data, so that its loss is noticed
     state/          the manager's state, if the cluster has no data directory
     reshard/        the run directory of the private clusters of a change of shards, with their logs
     launcher.log    manager.log    server1.log …    and the previous cluster's logs: server1.log.old …
 
 Only `lock` shows whether a cluster is running here, because a killed launcher leaves the other files behind. A new
-start removes them, except for `data/`, `reshard/`, `last-start.json` and the secrets of users.
+start removes them, except for `data/`, `reshard/`, the records of earlier clusters and the secrets.
 """
 
 from __future__ import annotations
@@ -28,8 +30,8 @@ from typing import Any
 
 from zkv.errors import LaunchError, SettingError
 from zkv.launcher.files.dir_lock import DirectoryLock
+from zkv.launcher.files.privacy import RUN_ENTRIES, make_private
 from zkv.launcher.processes import works_in
-from zkv.migrations.run_directories import hide_logged_tokens
 from zkv.runtime.client.discovery import CLUSTER_FILE, CONTROL_SOCKET, default_run_dir
 from zkv.runtime.clock import now_ms
 from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, write_atomically
@@ -83,6 +85,10 @@ class RunDir:
         """Return the file for what ssh or Slurm prints. That is plain text, so it stays out of a JSON log."""
         return self.path / f"{name}.remote.txt" if logs.is_json else self.log(name)
 
+    def used_marker(self, folder: Path) -> Path:
+        """Return the file which shows that `ssh/` or `slurm/` has described a cluster with stored data."""
+        return self.path / f"{folder.name}.used"
+
     def user_secret(self, name: str) -> Path:
         """Return the path to which `zkv launch env --user` writes the secret of a user."""
         return self.path / f"user-{name}.secret"
@@ -99,6 +105,7 @@ class RunDir:
                     f"{self} is not empty and is not a zkv run directory: choose another with --run-dir", exit_status=2
                 )
             self.lock.take()
+            make_private(self.path, RUN_ENTRIES)
         except BlockingIOError:
             launcher = self.read().get("supervisor")
             pid = launcher.get("pid") if isinstance(launcher, dict) else None
@@ -115,7 +122,6 @@ class RunDir:
             raise LaunchError(self.describe_failure(error), exit_status=2) from None
         self._kill_leftovers()
         self._clear(logs=True)
-        hide_logged_tokens(self.path)
 
     def describe_failure(self, error: OSError) -> str:
         """Return the message for an error that makes the directory unusable."""

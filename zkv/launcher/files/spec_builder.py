@@ -11,7 +11,9 @@ from zkv.core.settings import RESET_WARNING, ClusterSettings
 from zkv.errors import SettingError
 from zkv.launcher.files import switch
 from zkv.launcher.files.datadir import merge_spec_fields, previous_cluster, shards_of
+from zkv.launcher.files.last_start import check_not_missing
 from zkv.launcher.files.resume import Options, resume
+from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.files.security import choose_security, security_of
 from zkv.launcher.spec import MANAGER, ClusterSpec, Remote
 
@@ -59,7 +61,7 @@ def build_spec(
     `memory_settings` derives the memory limit from `history_bytes`, and is called only if the options have no limit.
     `launcher_fields` are the fields of the spec that are never inherited, such as `start_timeout_s`.
 
-    Raises SettingError for invalid or conflicting options.
+    Raises SettingError for invalid or conflicting options, and if the last cluster's data is missing.
     """
     if data_dir is None and options.durability == "disk":
         raise SettingError("durability disk needs a directory for the data: give data_dir")
@@ -104,6 +106,9 @@ def build_spec(
         **resumed.fields,
         **launcher_fields,
     )
+    # The launcher checks again. It has better advice for nodes' directories, but would create files on a mount point.
+    if data_dir is not None and remote is None and not any(Path(data_dir).glob("server*")):
+        check_not_missing(spec, RunDir(Path(run_dir)))
     inherits_reset = spec.cluster_settings().on_loss == "reset" and "on_loss" not in settings
     eviction = spec.cluster_settings().eviction
     if previous and eviction != "none" and "eviction" not in settings:

@@ -31,12 +31,14 @@ from zkv.core.protocol.wire import PROTOCOL
 from zkv.errors import SettingError, ZkvError
 from zkv.launcher.files.log_follower import LogFollower
 from zkv.launcher.files.logfile import last_line
+from zkv.launcher.files.privacy import make_private
 from zkv.launcher.loop import Loop
 from zkv.launcher.processes import Child, Process, python_command, works_in
 from zkv.launcher.remote.pipes import Pipes
 from zkv.launcher.remote.slurm import local_environment
 from zkv.runtime.client.discovery import address_of
 from zkv.runtime.files.atomic import write_atomically
+from zkv.runtime.files.directories import make_directory
 from zkv.runtime.files.format_version import check_version
 from zkv.runtime.own_address import own_address
 from zkv.runtime.parent_process import BOOT_ID_ENV, DRAINED, random_id
@@ -160,7 +162,9 @@ class Agent:
             shutil.rmtree(old_directory, ignore_errors=True)
         self._persistent = bool(directory)
         own = Path(directory).expanduser().absolute() / "run" if directory else Path(tempfile.mkdtemp(prefix="zkv-"))
-        own.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_directory(own)
+        if self._persistent:
+            make_private(own.parent, ("run", "data"))
         wanted = address
         address = address or _own_address(hosts)
         for process in _running_in(own):
@@ -347,6 +351,7 @@ def _slurm_address(node: str) -> str:
 def main(version: str = VERSION) -> None:
     """Run the agent until its launcher disconnects. It announces `version`."""
     import_now(FOR_AGENTS)
+    os.umask(0o077)
     try:
         Agent().run(version)
     except OSError as error:

@@ -239,9 +239,11 @@ class RemoteSupervisor(Supervisor):
             return {}
         if self.phase == "running":
             self._locations_content = Content(self._locations.to_json(self._data_dir))
-        return spec_files(self.spec, self._files.members, formed=True, resizing=self._is_resizing) | {
-            self._data_dir / LOCATIONS_FILE: self._locations_content
-        }
+        files = spec_files(self.spec, self._files.members, formed=True, resizing=self._is_resizing)
+        files[self._data_dir / LOCATIONS_FILE] = self._locations_content
+        if self._remote.directory and self.run_dir.lock.is_held:
+            files[self.run_dir.used_marker(self._data_dir)] = Content(b"")
+        return files
 
     def _stop_result(self) -> dict[str, Any]:
         hosts = {self._locations.hosts[name] for name in self._unreached}
