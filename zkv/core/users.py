@@ -36,7 +36,7 @@ MAX_GRANTS: Final = 4096
 MAX_TABLE_BYTES: Final = 512 * 1024
 """The limit on `UserTable.users_bytes`. With the removals, the table must still fit into one request to etcd."""
 REMEMBERED_REMOVALS: Final = 4096
-"""The number of removals that a table records. Only a copy that has missed more could bring a user back."""
+"""The number of removals that a table records. See `UserTable.has_forgotten` for a copy that has missed more."""
 ID_LIMIT: Final = 2**63 - 1
 UNDECIDED: Final = -1
 """Stands for the digest while a manager may not know all changes yet."""
@@ -132,11 +132,27 @@ class UserTable:
         removal = Removal(name, user.id, version, user.added)
         return replace(self, users=users, removed=_latest({**self.removed, user.id: removal}))
 
+    def has_forgotten(self, user: User) -> bool:
+        """Return whether a user of another copy is missing here, and older than every recorded removal."""
+        own = self.users.get(user.name)
+        return user.version < self._complete_since and (own is None or own.id != user.id)
+
+    @cached_property
+    def _complete_since(self) -> int:
+        """The version from which on all removals are recorded."""
+        if len(self.removed) < REMEMBERED_REMOVALS:
+            return 0
+        return min(removal.version for removal in self.removed.values())
+
     def merged(self, other: UserTable) -> UserTable:
-        """Return the table with the changes of both. The result does not depend on the order of any merges."""
+        """Return the table with the changes of both. The result does not depend on the order of any merges.
+
+        The exception is a user of which a table `has_forgotten` the removal. That user is dropped by any merge with it.
+        """
         if other.digest == self.digest:
             return self
-        users = [*self.users.values(), *other.users.values()]
+        users = [user for user in self.users.values() if not other.has_forgotten(user)]
+        users += [user for user in other.users.values() if not self.has_forgotten(user)]
         removals = [*self.removed.values(), *other.removed.values()]
         shared_version, is_off = max((table.shared_version, not table.shared_secrets) for table in (self, other))
         return UserTable(*_resolved(users, removals), not is_off, shared_version)

@@ -87,6 +87,17 @@ def test_table_keeps_only_the_latest_removals(monkeypatch):
     ]
 
 
+def test_rule_57_user_does_not_return_from_a_copy_that_has_missed_more_removals_than_are_recorded(monkeypatch):
+    monkeypatch.setattr(users, "REMEMBERED_REMOVALS", 2)
+    stale = with_shop().with_user(User("blog", 13, 2, {}, 2))
+    table = stale.without_user("shop", 3)
+    for version in (4, 6):
+        table = table.with_user(User("x", 20 + version, version, {}, version)).without_user("x", version + 1)
+    assert 10 not in table.removed
+    assert table.merged(stale) == stale.merged(table) == table
+    assert "new" in table.merged(stale.with_user(User("new", 30, 8, {}, 8))).users
+
+
 def test_largest_table_can_be_read_and_has_less_than_a_mebibyte():
     last = users.ID_LIMIT
     removed = {last - n: Removal(f"{n:064}", last - n, last, last) for n in range(users.REMEMBERED_REMOVALS)}
