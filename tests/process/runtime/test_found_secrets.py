@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.support import STEADY, WAIT_S, as_flags, command, environment, run, sleeper, succeed
-from tests.support.processes import Children
+from tests.process.support import NO_FAILOVER, STEADY, WAIT_S, as_flags, command, environment, run, sleeper, succeed
+from tests.support.processes import Children, free_ports
 from zkv import AccessDenied, Client
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.files.local_managers import record_manager, recorded_secret
@@ -47,6 +47,17 @@ def test_secret_of_another_run_directory_is_found_while_the_manager_is_down(stea
         assert link.secrets
     cluster.close()
     assert recorded_secret(cluster.manager) == ""
+
+
+def test_running_programs_find_the_secret_that_their_cluster_gets_at_its_next_start(local_cluster, tmp_path):
+    options = {"shards": 2, "port": free_ports(1)[0], "data_dir": tmp_path / "data", **NO_FAILOVER}
+    first = local_cluster(1, secure=False, **options)
+    with Client(first.manager, WAIT_S) as kv, AdminLink(first.manager, WAIT_S) as link:
+        kv.put("key", 1)
+        link.status()
+        first.close()
+        local_cluster(1, **options)
+        assert (kv.get("key"), len(link.status()["nodes"]) > 0, len(link.secrets)) == (1, True, 1)
 
 
 @pytest.mark.parametrize(

@@ -55,7 +55,7 @@ from zkv.errors import (
     unreachable,
 )
 from zkv.migrations import release_0_7
-from zkv.runtime.client.discovery import find_location, find_secret
+from zkv.runtime.client.discovery import find_location, find_secret, local_secret
 from zkv.runtime.clock import now_s
 from zkv.runtime.parent_process import random_id
 from zkv.runtime.transport import address_selection, sockets
@@ -125,6 +125,7 @@ class AdminLink:
         self._endpoint = self._managers = location.managers
         self._timeout_s = timeout_s
         self._absent_s = timeout_s if absent_s is None else min(absent_s, timeout_s)
+        self._finds_secret = secret is None and location.secret is None
         if secret is None:
             secret = find_secret(location.managers) if location.secret is None else os.path.expanduser(location.secret)
         self._keyring = Keyring(secret, MEMBER) if secret else None
@@ -481,6 +482,11 @@ class AdminLink:
         Reconnects if the manager accepts different CURVE keys than the ones in use. Raises AccessDenied.
         """
         why, keys = diagnose(self._links.managers, self._keyring)
+        if isinstance(why, Denial) and self._keyring is None and self._finds_secret:
+            secret = local_secret(self._managers)  # the cluster may have started after this link
+            if secret:
+                self._keyring = Keyring(secret, MEMBER)
+                why, keys = diagnose(self._links.managers, self._keyring)
         if isinstance(why, Denial | Full) or keys not in (None, self._keys):
             self.close()  # ZeroMQ never retries after a rejected handshake
             self.connect()
