@@ -60,11 +60,6 @@ def random_id() -> int:
     return SYSTEM_RANDOM.randrange(BOOT_ID_LOW, BOOT_ID_HIGH)
 
 
-def launcher_pid() -> int:
-    """Return the pid of the launcher with which this process ends, or 0 if there is none."""
-    return _PARENT_PID
-
-
 def parent_is_gone() -> bool:
     """Return whether the launcher that started this process has exited; False if there was none. Costs one system
     call.

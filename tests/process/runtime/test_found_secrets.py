@@ -40,11 +40,12 @@ def test_cluster_started_by_hand_is_open_only_to_its_owner(tmp_path, monkeypatch
     assert [path for path in Path.home().rglob("*") if path.is_file()] == []
 
 
-def test_secret_of_another_run_directory_is_found_while_the_manager_is_down(steady_cluster):
-    cluster = steady_cluster(1, shards=2, secure=True)
+def test_programs_that_start_while_the_manager_is_down_find_the_secret_of_another_run_directory(local_cluster):
+    cluster = local_cluster(1, shards=2, secure=True, **NO_FAILOVER)
     cluster.kill("manager")
-    with AdminLink(cluster.manager) as link:
-        assert link.secrets
+    with AdminLink(cluster.manager, WAIT_S) as link, Client(cluster.manager, WAIT_S) as kv:
+        cluster.restart_manager()
+        assert (len(link.status()["nodes"]), kv.get("key")) == (1, None)
     cluster.close()
     assert recorded_secret(cluster.manager) == ""
 

@@ -1,9 +1,8 @@
 """Records from which an account's programs learn the secret of a cluster that it runs on this machine.
 
-A manager with a secret writes a file to `~/.zkv/.managers`, which names its address and the path of the secret. Other
-accounts cannot read it. A record counts only while the process that holds the port is running, so a later cluster on
-the same port is never given this secret. Without a usable home directory there is no record, and programs must name
-the secret themselves.
+A manager with a secret writes a file to `~/.local/share/zkv`, which names its address and the path of the secret. Other
+accounts cannot read it. A record counts only while its manager is running, so a later cluster on the same port is never
+given this secret. Without a usable home directory there is no record, and programs must name the secret themselves.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from zkv.core.settings import WILDCARDS, is_loopback, join_endpoint, managers_in
 from zkv.runtime.files.atomic import write_atomically
 from zkv.runtime.system import interface_addresses, network_id, start_time_of
 
-_DIRECTORY: Final = "~/.zkv/.managers"
+_DIRECTORY: Final = "~/.local/share/zkv"
 
 
 class _Record(NamedTuple):
@@ -37,23 +36,20 @@ class _Record(NamedTuple):
         return self.start_time is not None and start_time_of(self.pid) == self.start_time
 
 
-def record_manager(endpoint: str, secret: str, holder_pid: int) -> Path | None:
-    """Record the secret of a manager for as long as `holder_pid` runs. Return the file, or None if there is none."""
+def record_manager(endpoint: str, secret: str, pid: int) -> Path | None:
+    """Record the secret of the manager with this pid. Return the file, or None if there is none."""
     directory = Path(os.path.expanduser(_DIRECTORY))
     machine = socket.gethostname()
-    file = directory / f"{split_endpoint(endpoint)[1]}-{machine}-{holder_pid}.json"
+    file = directory / f"{split_endpoint(endpoint)[1]}-{machine}-{pid}.json"
     try:
         # Under sudo, the home may be that of another account, which could not use a directory made here.
-        if not directory.is_absolute() or directory.parents[1].stat().st_uid != os.geteuid():
+        if not directory.is_absolute() or os.stat(os.path.expanduser("~")).st_uid != os.geteuid():
             return None
-        directory.parent.mkdir(0o700, exist_ok=True)
-        directory.mkdir(0o700, exist_ok=True)
+        directory.mkdir(0o700, parents=True, exist_ok=True)
         for stale, record in _records("*"):
             if record.machine == machine and not record.is_running:
                 stale.unlink(missing_ok=True)
-        record = _Record(
-            endpoint, os.path.abspath(secret), holder_pid, start_time_of(holder_pid), machine, network_id()
-        )
+        record = _Record(endpoint, os.path.abspath(secret), pid, start_time_of(pid), machine, network_id())
         write_atomically(file, json.dumps(record._asdict()), sync=False)
     except OSError:
         return None

@@ -27,7 +27,6 @@ from zkv.core.settings import ManagerConfig, NodeConfig, is_loopback, split_endp
 from zkv.core.users import UserTable
 from zkv.errors import SettingError
 from zkv.runtime.files.local_managers import record_manager
-from zkv.runtime.parent_process import launcher_pid
 from zkv.runtime.transport import sockets
 from zkv.runtime.transport.connection_limits import SWEEP_BATCH, ConnectionLimits
 from zkv.runtime.transport.diagnose import FULL_STATUS
@@ -86,7 +85,7 @@ class Listeners:
         """The secret with which the sockets are bound."""
         self._config = config
         self._own_record: Path | None = None
-        """The record of a manager's secret, if it ends with this process."""
+        """The file from which this account's programs learn the secret of a manager."""
         self.zap_socket = sockets.authenticator(context)
         self.connections = ConnectionLimits(encrypted=self.keyring is not None)
         self.handshakes = HandshakeDeadlines(self.connections.close_if_unfinished)
@@ -126,18 +125,9 @@ class Listeners:
         self.connections.ports.add(split_endpoint(bound)[1])
         if is_router:
             self._router_port = split_endpoint(bound)[1]
-            self._record_secret(bound)
+        if is_router and isinstance(self._config, ManagerConfig) and self._config.secret:
+            self._own_record = record_manager(bound, self._config.secret, os.getpid())
         return bound
-
-    def _record_secret(self, endpoint: str) -> None:
-        """Let this account's programs find the secret of a manager, also while its launcher restarts it."""
-        config = self._config
-        if not isinstance(config, ManagerConfig) or not config.secret:
-            return
-        if config.listen_fd is not None and launcher_pid():
-            record_manager(endpoint, config.secret, launcher_pid())
-        else:
-            self._own_record = record_manager(endpoint, config.secret, os.getpid())
 
     def _evades_shares(self, port: int, descriptor: int) -> bool:
         return port == self._router_port and self.identities is not None and self.identities.evades_shares(descriptor)
