@@ -80,6 +80,7 @@ ONLY_AT_START = {
     "cli.commands.remote_options": "build_remote memory_limit_for",
     "cli.commands.start": "start _resolve_remote",
     "cli.common.options": "_expanded",
+    "cli.manager": "_check_etcd_password",
     "cli.web": "_launcher_token",
     "launcher.detached": "main",
     "launcher.factory": "create_supervisor",

@@ -87,6 +87,7 @@ def main(**options: Any) -> None:
     )
     if not config.in_memory:
         require_secret(config)
+    _check_etcd_password(config)
 
     with quick_imports():
         from zkv.runtime.manager.server import run  # imported late: --help and usage errors need not load ZeroMQ
@@ -96,6 +97,15 @@ def main(**options: Any) -> None:
     log_unused_settings(others_level=logging.INFO)
     keep_files_private()
     run(config)
+
+
+def _check_etcd_password(config: ManagerConfig) -> None:
+    """Raise SettingError if etcd's password would cross the network in clear text unasked."""
+    is_started_by_hand = config.ready_fd is None  # a launcher checks the URL itself
+    if is_started_by_hand and config.state and config.state.startswith("etcd:") and not config.insecure:
+        from zkv.runtime.manager.stores.etcd import refuse_clear_password
+
+        refuse_clear_password(config.state)
 
 
 if __name__ == "__main__":

@@ -55,6 +55,13 @@ def test_server_starts_once_the_user_has_chosen(started, server, flags, variable
     assert (result.exit_code, len(started)) == (0, 1), result.stderr
 
 
+def test_manager_refuses_to_send_the_password_of_etcd_in_clear_text(started):
+    flags = ["--state=etcd://etcd.invalid:2379/shop", "--secret=file"]
+    runner = CliRunner(env={"ETCDCTL_USER": "zkv:password"})
+    assert (runner.invoke(manager.main, flags).exit_code, started) == (2, [])
+    assert (runner.invoke(manager.main, [*flags, "--insecure"]).exit_code, len(started)) == (0, 1)
+
+
 def test_former_launcher_implies_the_choices_that_it_does_not_pass(monkeypatch):
     monkeypatch.setenv(LOG_FILE_ENV, "server1.log")
     assert current_node_arguments(["--name", "a"]) == ["--name", "a", "--in-memory"]
