@@ -241,7 +241,8 @@ def test_metrics_are_public_and_page_requires_token(tmp_path: Path) -> None:
             "the failure is counted",
         )
 
-        assert str(cluster.dashboard) in cluster._repr_html_()
+        address, _, token = str(cluster.dashboard).partition("?token=")
+        assert (address in cluster._repr_html_(), token in cluster._repr_html_()) == (True, False)
         assert [fetch(cluster, path)[0].status for path in ("/", "/?token=%C3%A4", "/metrics/../")] == [403] * 3
         cookie = (
             fetch(cluster, f"/?{urlsplit(cluster.dashboard or '').query}")[0].headers["set-cookie"].partition(";")[0]
