@@ -1,6 +1,7 @@
 """Code that the commands share.
 
 options            command classes, exit statuses, error messages, and options generated from the settings
+repeated_options   the refusal of an option that is given several values
 times              the type of the options for a length of time
 admin_context      options and the link to the manager, for `zkv admin`
 backup_options     the options for automatic backups, for `start` and `backup`

@@ -20,6 +20,7 @@ from zkv._release import FOR_TOOLS, import_now
 from zkv._startup import quick_imports
 from zkv.cli.common.options import EXIT_CONDITION, EXIT_MISSING, MANAGER_HELP, SECRET_OPTION, Command, resolve_location
 from zkv.cli.common.output import echo, echo_raw
+from zkv.cli.common.repeated_options import repeated_option_error
 from zkv.cli.common.times import Time
 from zkv.core.locations import Location, checked_namespace
 from zkv.core.settings import MAX_VALUE_BYTES
@@ -271,6 +272,8 @@ def truncated_repr(text: str) -> str:
 def given_options(ctx: click.Context, options: dict[str, Any]) -> dict[str, Any]:
     """Return the options of a command, completed with those that its group has put into `ctx.obj`."""
     outer: dict[str, Any] = ctx.obj or {}
+    if len({outer.get("namespace"), options.get("namespace")} - {None}) > 1:
+        raise repeated_option_error("--namespace")
     # In order of precedence: a flag after the subcommand's name, a flag before it, and the environment, which click
     # has applied at both levels.
     return {

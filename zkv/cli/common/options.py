@@ -37,6 +37,7 @@ from click.core import ParameterSource
 
 from zkv._startup import own_process
 from zkv.cli.common.output import echo, lenient_output
+from zkv.cli.common.repeated_options import refuse_repeated_options
 from zkv.cli.common.service_links import hidden_service_links
 from zkv.cli.common.times import TIME_HELP, Time
 from zkv.core.locations import Location
@@ -79,6 +80,7 @@ __all__ = [
     "CommandFailure",
     "Size",
     "UserPath",
+    "confirm_loss",
     "confirm_or_exit",
     "to_failure",
     "select_settings",
@@ -360,6 +362,11 @@ class Command(click.Command):
             _refuse_secret_as_path(args)
             return super().make_context(info_name, args, *more, **kwargs)
 
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not ctx.resilient_parsing:
+            refuse_repeated_options(ctx, args)
+        return super().parse_args(ctx, args)
+
     def invoke(self, ctx: click.Context) -> Any:
         with _escaped_errors(), _one_line_errors():
             return super().invoke(ctx)
@@ -428,6 +435,20 @@ class Size(click.ParamType):  # type: ignore[type-arg]  # generic only since cli
             return parse_size(value)
         except SettingError as error:
             self.fail(str(error), param, ctx)
+
+
+def confirm_loss(action: str, *, yes: bool, json_: bool = False) -> None:
+    """Ask before a command destroys data, unless `yes` is set. `action` is a phrase such as "replace backup.zkv".
+
+    Exits if the user declines. Raises UsageError if nobody can be asked.
+    """
+    if yes:
+        return
+    if json_ or sys.stdin is None or not sys.stdin.isatty():
+        raise UsageError(f"cannot ask for confirmation: pass --yes to {action}")
+    if not click.confirm(escape_controls(f"{action[0].upper()}{action[1:]}?")):
+        echo("Cancelled; nothing was changed.")
+        raise click.exceptions.Exit(EXIT_INTERRUPTED)
 
 
 def confirm_or_exit(question: str, *, yes: bool) -> None:
