@@ -4,7 +4,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zkv.core.manager.admin.backup_reports import PROTECTED_LIMIT
 from zkv.dump.backups.directory import BackupDirectory
 from zkv.dump.backups.retention import name_of, parse_name, removable, schedule_id, scheduled, to_protect
 from zkv.dump.format import DumpWriter, Entries, Head
@@ -62,9 +61,9 @@ def test_deleting_a_protected_backup_does_not_protect_the_one_before():
     assert to_protect([backup(1, 100), backup(3, 10)], backup(4, 9)) == []
 
 
-def test_limit_keeps_the_backups_that_are_already_protected():
+def test_last_backup_before_each_of_many_losses_is_kept():
     held = rotate([backup(number, 0 if number % 2 else 100) for number in range(50)], 1)
-    assert [kept.number for kept in held] == [*range(0, 2 * PROTECTED_LIMIT, 2), 49]
+    assert [kept.number for kept in held] == [*range(0, 50, 2), 49]
 
 
 def test_abandoned_attempts_of_a_dump_do_not_count_as_data(tmp_path):
@@ -100,10 +99,10 @@ def test_similar_name_is_not_a_backup(pattern):
 
 
 @given(st.lists(st.integers(0, 10**6), min_size=1, max_size=60), st.integers(1, 5))
-def test_newest_backups_stay_and_the_protected_ones_are_bounded(counts, keep):
-    kept = keys_after(counts, keep)
-    assert kept[-keep:] == counts[-keep:]
-    assert len(kept) <= keep + PROTECTED_LIMIT
+def test_newest_backups_stay_and_older_ones_only_if_they_are_protected(counts, keep):
+    held = rotate([backup(number, keys) for number, keys in enumerate(counts)], keep)
+    assert [kept.keys for kept in held[-keep:]] == counts[-keep:]
+    assert all(kept.is_protected for kept in held[:-keep])
 
 
 def test_backups_of_release_0_4_are_displaced_one_by_one_and_only_by_a_sole_schedule():

@@ -32,7 +32,7 @@ EPILOG: Final = """\
 Each backup is a dump of all namespaces, which `zkv admin load` restores. It gets its name only after it was read back
 and verified, and only then are old backups of the same schedule removed. A schedule is identified by its --name, or
 without that option by its interval. Other files, the backups of other clusters, manual backups and protected backups
-are never removed. The last backup before a loss of data is protected, up to a limit of 10.
+are never removed. The last backup before a loss of shards, or of half of the data, is protected.
 `zkv status` shows the age of the last good backup, and any failure.
 
 With --backup-every, the command runs until it is stopped, and repeats a backup that has failed. Otherwise it makes one

@@ -14,7 +14,7 @@ When a new backup shows that data may have been lost, the last one before the lo
 of the damaged cluster cannot displace it.
 
 Invariant: a protected backup is never removed. Later growth does not end the protection, because the new data may be
-other data. Their number is bounded by protecting no further ones.
+other data. Their number has no limit: if they fill the disk, the next backup fails, and removes nothing.
 """
 
 from __future__ import annotations
@@ -23,8 +23,6 @@ import re
 import zlib
 from collections.abc import Sequence
 from typing import Final, NamedTuple
-
-from zkv.core.manager.admin.backup_reports import PROTECTED_LIMIT
 
 LOSS_FACTOR: Final = 2
 DECLINE_FACTOR: Final = 1.01
@@ -95,8 +93,7 @@ def to_protect(backups: Sequence[Backup], new: Backup) -> list[Backup]:
     found = {backup for backup in (start, last) if _exceeds(backup, new, LOSS_FACTOR)}
     if last.lineage != new.lineage:
         found.add(last)
-    room = max(0, PROTECTED_LIMIT - sum(backup.is_protected for backup in backups))
-    return sorted(backup for backup in found if not backup.is_protected)[:room]
+    return sorted(backup for backup in found if not backup.is_protected)
 
 
 def _start_of_decline(backups: Sequence[Backup], new: Backup) -> Backup:
