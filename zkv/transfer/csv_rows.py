@@ -14,7 +14,7 @@ from zkv.text.tuple_keys import parse_tuple
 from zkv.transfer.csv_delimiter import find_delimiter
 from zkv.transfer.csv_layout import find_header, is_unnamed, normalized
 from zkv.transfer.csv_parsing import CsvRow, Dialect, Null, Sample, parse_rows, parse_tab_rows, quoting_of_start
-from zkv.transfer.expiries import NEVER, ExpiryReader, as_argument, is_expiry_name, unused_expiry_warning
+from zkv.transfer.expiries import NEVER, ExpiryReader, as_argument, describe_unused_expiry, is_expiry_name
 from zkv.transfer.records import BadInput, ReadOptions, Record, check_roles
 from zkv.transfer.text_input import BOM, Line, TextInput
 from zkv.values import TYPED
@@ -101,7 +101,7 @@ def _find_header(rows: list[CsvRow], delimiter: str, options: ReadOptions, notes
 
 
 def _check_row_numbers(header: CsvRow, rows: list[CsvRow], options: ReadOptions, notes: list[str]) -> None:
-    """Raise BadInput if the default key is the row number that a data frame writes. Warn if it may be."""
+    """Raise BadInput if the default key may be the row number that a data frame writes."""
     has_no_name = is_unnamed(header.cells[0])
     if options.key_column or not (has_no_name or header.cells[0] in _INDEX_NAMES):
         return
@@ -116,13 +116,11 @@ def _check_row_numbers(header: CsvRow, rows: list[CsvRow], options: ReadOptions,
     others = [name for name in names if normalized(name) != normalized(options.value_column or "")]
     example = next((name for name in others if normalized(name) == "key"), (others or names)[0])
     advice = f"name the key's column, as in --key-column {as_argument(example)}"
-    if not has_no_name:
-        notes.append(f"Warning: the keys come from the column {header.cells[0]!r}; if they are row numbers, {advice}")
-        return
-    if cells[0] in ("0", "1") and cells == [str(int(cells[0]) + offset) for offset in range(len(cells))]:
-        cause = "column 1 has no name and holds row numbers"
-        raise BadInput(f"{cause}: {advice}, or pass --key-column 1 if the numbers are the keys", header.line)
-    notes.append(f"Warning: the keys come from a column of numbers without a name; if they are row numbers, {advice}")
+    cause = "column 1 has no name" if has_no_name else f"column 1 has the name {header.cells[0]!r}"
+    raise BadInput(
+        f"{cause} and seems to hold row numbers: {advice}, or pass --key-column 1 if the numbers are the keys",
+        header.line,
+    )
 
 
 class _Remarks:
@@ -209,8 +207,8 @@ class _Columns:
         if self._ttl is not None or options.ttl_format == "ignore":
             return
         expiries = [index for index, name in enumerate(self._names) if index != self._key and is_expiry_name(name)]
-        for index in expiries[:10]:
-            yield unused_expiry_warning(self._describe(index), as_argument(self._names[index]))
+        if expiries:
+            raise BadInput(describe_unused_expiry(self._describe(expiries[0]), as_argument(self._names[expiries[0]])))
 
     def record(self, row: CsvRow, expiries: ExpiryReader) -> Record:
         """Return the record of a row. Raises UsageError."""

@@ -57,8 +57,6 @@ _FIRST_UNIX_S: Final = 10**9
 _FIRST_UNIX_MS: Final = 260 * 10**9
 """In seconds, this would be a date after the year 9999. In milliseconds, it is one in 1978."""
 _NUMBER_LIMIT: Final = 10**15
-_NEAR_S: Final = 10 * 365 * _DAY_S
-"""A duration is refused if, as a Unix time, it is this close to the present."""
 _VERY_LONG_S: Final = frozenset(
     {10**9, 2**31 - 1} | {years * days * _DAY_S for years in (50, 100) for days in (365, 365.25)}
 )
@@ -67,15 +65,8 @@ _LAST_UNIX_S: Final = 253_402_300_799
 """The end of the year 9999."""
 _IGNORE: Final = "or pass --ttl-format ignore to import the keys without their expiries"
 _REMARKS: Final = {
-    "zero": "Warning: an expiry of 0 was read as no expiry {}; if Redis wrote it, the key was about to expire",
     "missing": "the TTL -2, which Redis reports for a missing key, was read as expired {}",
-    "long": "Warning: a number that could be a Unix time was read as a duration {}; if it is a date, pass "
-    "--ttl-format date",
-    "unit": "Warning: a number was read as seconds {}, although its name suggests another unit; --ttl-format selects "
-    "the unit",
-    "distant": "Warning: a date that is over 100 years away was read as no expiry {}",
-    "epoch": "Warning: a date at the start of 1970 was read as expired {}; if it was converted from a 0 or -1 that "
-    "means no expiry, replace it with -1",
+    "distant": "a date that is over 100 years away was read as no expiry {}",
     "short": "a number was read as a duration from the time of the import {}; --ttl-format selects its unit",
 }
 
@@ -121,9 +112,9 @@ def as_argument(name: str) -> str:
     return shlex.quote(name) if name.isprintable() and len(name) <= 60 else short(name)
 
 
-def unused_expiry_warning(subject: str, argument: str) -> str:
-    """Return the warning about a column or a field that seems to hold expiries, and that no option has selected."""
-    return f"Warning: {subject} was not used as the expiry; if the keys should expire, pass --ttl-column {argument}"
+def describe_unused_expiry(subject: str, argument: str) -> str:
+    """Return the error for a column or a field that seems to hold expiries, and that no option has selected."""
+    return f"{subject} seems to hold expiries: pass --ttl-column {argument} if the keys should expire, {_IGNORE}"
 
 
 class ExpiryReader:
@@ -186,7 +177,11 @@ class ExpiryReader:
         if number in (-1, math.inf, _LAST_UNIX_S) or (isinstance(number, float) and math.isnan(number)):
             return NEVER
         if number == 0:
-            self._remark("zero", line)
+            if not self._format:
+                raise UsageError(
+                    "the expiry 0 can mean that the key never expires, or in Redis that it is about to: write -1 or "
+                    "remove the entry, or pass --ttl-format with the format of the other expiries to read 0 as never"
+                )
             return NEVER
         if number == -2:
             self._remark("missing", line)
@@ -207,22 +202,19 @@ class ExpiryReader:
         is_compact = name.unit == "seconds" and _is_compact_date(number)
         if name.suggests_date and (is_unix or is_compact):
             return self._read_numeric_date(number, line)
-        if is_unix and self._is_near_date(number):
-            date = EPOCH + _unix_ms(number) * MILLISECOND
+        if could_be_unix:
             advice = "pass --ttl-format date if it is a date"
             if seconds <= TTL_LIMIT_S:
                 advice += f", or --ttl-format {name.unit} if it is a duration"
-            raise UsageError(f"the TTL {short(number)} looks like the Unix time of {date:%Y-%m-%d}: {advice}")
-        if could_be_unix:
-            self._remark("long", line)
-        elif name.has_other_unit:
-            self._remark("unit", line)
-        elif name.suggests_date:
+            raise UsageError(f"the TTL {short(number)} could be a Unix time: {advice}")
+        if name.has_other_unit:
+            raise UsageError(
+                f"the name of the TTL {short(number)} leaves its unit in doubt: pass --ttl-format with one of "
+                f"{', '.join(_UNITS_S)}"
+            )
+        if name.suggests_date:
             self._remark("short", line)
         return self._duration(number, name.unit)
-
-    def _is_near_date(self, number: float) -> bool:
-        return abs(_unix_ms(number) / 1000 - self._now_s) < _NEAR_S
 
     def _read_numeric_date(self, number: float, line: int) -> Expiry:
         if _is_compact_date(number):
@@ -246,8 +238,11 @@ class ExpiryReader:
         has_zone = date.tzinfo is not None or self._zone is not None
         if not has_zone and not self._is_distant(expires_ms):
             raise UsageError(f"the date {short(text)} has no time zone: pass --time-zone with UTC or a zone's name")
-        if _EPOCH_DATE.match(text):
-            self._remark("epoch", line)
+        if _EPOCH_DATE.match(text) and self._format != "date":
+            raise UsageError(
+                f"the date {short(text)} may be a converted 0 or -1: write -1 if the key does not expire, or pass "
+                "--ttl-format date to skip it as expired"
+            )
         return self._date(expires_ms, line)
 
     def _is_distant(self, expires_ms: int) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from zkv.errors import UsageError
-from zkv.transfer.expiries import NEVER, Expiry, ExpiryReader, as_argument, is_expiry_name, unused_expiry_warning
+from zkv.transfer.expiries import NEVER, Expiry, ExpiryReader, as_argument, describe_unused_expiry, is_expiry_name
 from zkv.transfer.records import BadInput, ReadOptions
 from zkv.values.codes import short
 
@@ -147,24 +147,28 @@ class FieldSelection:
             self._unused_expiries[name] = None
 
     def finish(self) -> Iterator[str]:
-        """Yield the notes for the summary. Raises BadInput if no object had the field of --ttl-column."""
+        """Yield the notes for the summary. Raises BadInput if the fields may not have been read as intended."""
         options = self._options
         if options.ttl_column and self._has_objects and not self._has_ttl_column:
             raise BadInput(f"no object has the field {options.ttl_column!r}: check --ttl-column")
+        if self._unused_expiries and options.ttl_format != "ignore":
+            name = next(iter(self._unused_expiries))
+            raise BadInput(describe_unused_expiry(f"the field {short(name)}", as_argument(name)))
         if self._left_out:
             names = [short(name) for name in self._left_out]
             if len(names) > _NAMES_SHOWN:
                 names[-1] = "…"
-            subject = "Warning: unknown fields" if self._has_unknown_fields else "fields"
-            yield f"{subject} that were not imported: {', '.join(names)}"
+            if self._has_unknown_fields:
+                raise BadInput(
+                    f"these fields are unknown, and would be lost: {', '.join(names)}; pass --as-dict to store whole "
+                    "objects, or --value-column value to leave them out"
+                )
+            yield f"fields that were not imported: {', '.join(names)}"
         if self._unused_export_fields:
             yield (
                 f"Warning: options that select fields leave out {', '.join(map(repr, self._unused_export_fields))}; "
                 "to keep the types and namespaces of an export, import it without these options"
             )
-        if options.ttl_format != "ignore":
-            for name in self._unused_expiries:
-                yield unused_expiry_warning(f"the field {short(name)}", as_argument(name))
         if self._has_redis_collections:
             yield (
                 "Warning: collections of Redis were stored as plain dicts and lists; to get collections, import from "

@@ -44,7 +44,7 @@ def advice(data, *options, flag):
     return shlex.split(found[0])
 
 
-NO_EXPIRY = [-1, "-1", -1.0, 0, "0.0", "", None, float("nan"), float("inf"), "NA", "Never", "none", "9999-12-31"]
+NO_EXPIRY = [-1, "-1", -1.0, "", None, float("nan"), float("inf"), "NA", "Never", "none", "9999-12-31"]
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -62,8 +62,10 @@ NO_EXPIRY = [-1, "-1", -1.0, 0, "0.0", "", None, float("nan"), float("inf"), "NA
         ("ttlDays", 2, "", {"ttl": 172_800}),
         ("life", 2, "--ttl-format minutes", {"ttl": 120}),
         ("expires", 60, "", {"ttl": 60}),
-        ("ttl", 50 * 365 * 86400, "", {"ttl": 50 * 365 * 86400}),
-        ("expires", 2**31 - 1, "", {"ttl": 2**31 - 1}),
+        ("ttl", 0, "--ttl-format seconds", {}),
+        ("ttl", "0.0", "--ttl-format seconds", {}),
+        ("ttl", 50 * 365 * 86400, "--ttl-format seconds", {"ttl": 50 * 365 * 86400}),
+        ("expires", 2**31 - 1, "--ttl-format seconds", {"ttl": 2**31 - 1}),
         ("ttl", SOON_S, "--ttl-format seconds", {"ttl": SOON_S}),
         ("ttl", SOON.isoformat(), "", AT_DATE),
         ("expireat", SOON_S, "", AT_DATE),
@@ -77,7 +79,7 @@ NO_EXPIRY = [-1, "-1", -1.0, 0, "0.0", "", None, float("nan"), float("inf"), "NA
         ("ttl", "0 days 01:00:00", "", {"ttl": 3600}),
         ("ttl", "1 day, 0:01:01.500000", "", {"ttl": 86_461.5}),
         ("ttl", "2 days", "", {"ttl": 172_800}),
-        ("ttl", "0 days 00:00:00", "", {}),
+        ("ttl", "0 days 00:00:00", "--ttl-format seconds", {}),
         ("ttl", "P0DT1H0M0S", "", {"ttl": 3600}),
         ("ttl_ms", "PT2M", "", {"ttl": 120}),
         ("expires_at", "2262-04-11 23:47:16.854775807", "", {}),
@@ -110,16 +112,17 @@ def test_unix_time_in_ttl_is_refused_with_the_option_that_reads_it(form, unix_ti
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize(("name", "expiry"), [("TTL", 60), ("pttl", 60_000), ("Expires in", 60)])
-def test_unused_expiry_is_reported_with_the_option_that_reads_it(form, name, expiry):
+def test_unused_expiry_is_refused_with_the_option_that_reads_it(form, name, expiry):
     data, options = file_of(form, name, expiry)
     options.append("--value-column=value")
-    assert lines(data, *options) == [{"key": "k", "value": "v"}]
+    assert dry_run(data, *options).exit_code == 2
+    assert lines(data, *options, "--ttl-format=ignore") == [{"key": "k", "value": "v"}]
     assert lines(data, *options, *advice(data, *options, flag="--ttl-column"))[0]["ttl"] == 60
 
 
-@pytest.mark.parametrize("expiry", [0, 10**9])
-def test_doubtful_expiry_gets_a_warning(expiry):
-    assert "Warning" in dry_run(json.dumps({"key": "k", "value": 1, "ttl": expiry})).stderr
+@pytest.mark.parametrize("expiry", [0, 10**9, 2**31 - 1])
+def test_doubtful_expiry_is_refused(expiry):
+    assert dry_run(json.dumps({"key": "k", "value": 1, "ttl": expiry})).exit_code == 2
 
 
 def test_named_time_zone_applies_only_to_dates_without_one():
@@ -150,12 +153,13 @@ def test_selection_keeps_the_expiry_but_not_the_types_or_the_namespace(option):
 
 
 @pytest.mark.parametrize("form", ["lines", "array", "indented"])
-def test_export_with_an_extra_field_keeps_its_standard_fields(form):
+def test_export_with_an_extra_field_is_refused(form):
     entry = {"key": "k", "value": "x", "key_type": "bytes", "type": "bytes", "namespace": "shop"} | AT_DATE
     fields = {"owner": "ada"} | entry
     data = json.dumps([fields] if form == "array" else fields, indent=2 if form == "indented" else None)
-    assert lines(data) == [entry]
-    assert re.search("Warning: .*'owner'", dry_run(data).stderr)
+    refused = dry_run(data)
+    assert (refused.exit_code, "'owner'" in refused.stderr) == (2, True)
+    assert lines(data, *advice(data, flag="--value-column")) == [{"key": "k", "value": "x"} | AT_DATE]
 
 
 def test_summary_shows_the_range_of_the_ttls():
@@ -165,11 +169,11 @@ def test_summary_shows_the_range_of_the_ttls():
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("date", [915_148_800_000, "1970-01-01 00:00:00", "1969-12-31 23:59:59"])
-def test_old_date_is_expired_with_a_warning_if_it_may_mean_never(form, date):
+def test_old_date_is_refused_if_it_may_mean_never(form, date):
     data, options = file_of(form, "expires_at", date)
     options += ["--ttl-column=expires_at", "--time-zone=UTC"]
-    assert lines(data, *options) == []
-    assert ("Warning" in dry_run(data, *options).stderr) == isinstance(date, str)
+    assert dry_run(data, *options).exit_code == (2 if isinstance(date, str) else 0)
+    assert lines(data, *options, "--ttl-format=date") == []
 
 
 def test_series_is_refused_with_the_option_that_reads_it():
@@ -178,16 +182,18 @@ def test_series_is_refused_with_the_option_that_reads_it():
     assert entries(data, "--header") == {"a": "1"}
 
 
-def test_index_column_is_the_key_with_a_warning():
+def test_index_column_is_the_key_only_on_request():
     data = "index,sku,name\n0,A-1,Bolt\n1,B-2,Nut\n"
-    assert entries(data, "--header") == {"0": "A-1", "1": "B-2"}
+    assert dry_run(data, "--header").exit_code == 2
+    assert entries(data, "--header", "--key-column=1") == {"0": "A-1", "1": "B-2"}
     assert advice(data, "--header", flag="--key-column") == ["--key-column", "sku"]
 
 
 @pytest.mark.parametrize("options", ["--key-column host --value-column ip", "--key-column host --as-dict"])
-def test_ttl_of_a_foreign_object_is_data(options):
+def test_ttl_of_a_foreign_object_is_data_only_on_request(options):
     data = '{"host": "a.example", "ip": "192.0.2.1", "ttl": 300}'
-    assert "ttl" not in lines(data, *options.split())[0]
+    assert dry_run(data, *options.split()).exit_code == 2
+    assert "ttl" not in lines(data, *options.split(), "--ttl-format=ignore")[0]
     assert advice(data, *options.split(), flag="--ttl-column") == ["--ttl-column", "ttl"]
 
 
@@ -198,7 +204,7 @@ def test_ttl_field_may_be_missing_from_some_objects_but_not_from_all():
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_names_in_warnings_cannot_control_a_terminal(form):
+def test_names_in_errors_cannot_control_a_terminal(form):
     data, options = file_of(form, "ttl \x1b[2J\x9b", 60)
     summary = dry_run(data, *options, "--value-column=value").stderr
     assert "--ttl-column" in summary
@@ -216,9 +222,9 @@ FRAMES = {
 
 
 @pytest.mark.parametrize("name", FRAMES)
-def test_row_numbers_are_reported_with_the_option_that_skips_them(name):
+def test_row_numbers_are_refused_with_the_option_that_skips_them(name):
     data = FRAMES[name]
-    assert dry_run(data).exit_code == (0 if name == "filtered" else 2)
+    assert dry_run(data).exit_code == 2
     assert entries(data, *advice(data, flag="--key-column")) == {"A-1": "Bolt", "B-2": "Nut"}
 
 
@@ -276,8 +282,8 @@ def test_data_frame_in_another_orientation_is_refused_with_the_right_one(frame):
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("name", ["ttl_min", "ttl_h", "TTL (weeks)", "expiresInMonths", "ttl_years", "ttl_us"])
-def test_name_with_an_unknown_unit_gets_a_warning(form, name):
+def test_name_with_an_unknown_unit_is_refused(form, name):
     data, options = file_of(form, name, 30)
     options += ["--ttl-column", name]
-    assert "Warning: a number was read as seconds" in dry_run(data, *options).stderr
-    assert "Warning" not in dry_run(data, *options, "--ttl-format", "seconds").stderr
+    assert dry_run(data, *options).exit_code == 2
+    assert lines(data, *options, "--ttl-format", "minutes")[0]["ttl"] == 1800

@@ -75,7 +75,7 @@ def test_csv_variant_gives_the_same_entries(name):
         ("key,value\na,Привет\n".encode("cp1251"), "--encoding cp1251", {"a": "Привет"}),
         ("", "", {}),
         ('\ufeff\r\n{"key": "a", "value": 1}\r\n\r\n {"value": null, "key": "b"}', "", {"a": 1, "b": None}),
-        ('{"key": "a", "value": 1, "expires_at": "1970-01-01T00:00:00Z"}', "", {}),
+        ('{"key": "a", "value": 1, "expires_at": "1970-01-01T00:00:00Z"}', "--ttl-format date", {}),
         ('{"id": 7, "x": [1]}', "--key-column id --as-dict", {"7": {"id": 7, "x": [1]}}),
     ],
 )
@@ -152,11 +152,12 @@ VALUES = st.recursive(
     max_leaves=5,
 )
 CODES = st.integers(0, 20).filter(lambda code: code != CODE_COLLECTION)
+EXPIRIES_MS = st.just(0) | st.integers(86_400_000, 2**42)  # the first day of 1970 is refused as doubtful
 STORED_VALUES = VALUES.map(TYPED.encode) | st.builds(ExtType, CODES, st.binary())
 
 
 @pytest.mark.extended
-@given(st.text() | st.binary(), STORED_VALUES, st.sampled_from([None, "shop"]), st.integers(0, 2**42))
+@given(st.text() | st.binary(), STORED_VALUES, st.sampled_from([None, "shop"]), EXPIRIES_MS)
 def test_line_reads_back_as_the_same_stored_bytes(key, value, namespace, expires_ms):
     record = Record(key, value, namespace, expires_ms, line=1)
     (read,) = read_line(format_line(record))
