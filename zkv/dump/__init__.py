@@ -5,7 +5,7 @@ snapshots      decides which pages a dump fetches, and writes them (pure)
 barrier        fixes the moment that a dump shows (pure)
 ephemeral      lists the ephemeral keys of a cluster (pure)
 dumping        runs `barrier` and `snapshots` through a client
-saving         dumps the keys of a flush, and deletes those that have not changed since
+saving         dumps selected keys, and for a flush deletes those that have not changed since
 selection      decides which keys a load writes, and into which namespace (pure)
 times          gives the times in a dump the same meaning in every cluster (pure)
 fencing        keeps fencing tokens increasing across a load

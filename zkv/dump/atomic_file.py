@@ -2,7 +2,7 @@
 
 The data goes to FILE.partial in the same directory. After an fsync that file is renamed to FILE, replacing any existing
 one. The writer holds a lock on FILE.partial, which the kernel releases however the writer exits. So FILE has one writer
-at a time, and a partial file left by a killed writer can safely be overwritten.
+at a time, and a partial file left by a killed writer can safely be removed.
 """
 
 from __future__ import annotations
@@ -84,8 +84,12 @@ class AtomicFile:
                 self._close()
 
     def _open_locked(self) -> int:
-        """Open, lock and truncate FILE.partial, and return its descriptor."""
+        """Create and lock FILE.partial, and return its descriptor.
+
+        A file that is already there is removed, because another account may own it or be able to read it.
+        """
         while True:
+            is_new = not os.path.lexists(self.partial)
             try:
                 fd = open_locked(self.partial, os.O_WRONLY | os.O_NOFOLLOW)
             except BlockingIOError:
@@ -99,12 +103,14 @@ class AtomicFile:
                 raise UsageError(f"{self.partial} cannot be written: {error.strerror}") from None
             try:
                 if _is_at(fd, self.partial):
-                    os.ftruncate(fd, 0)
-                    return fd
+                    if is_new:
+                        os.ftruncate(fd, 0)  # another writer may have created it and died since the check
+                        return fd
+                    self.partial.unlink()
             except BaseException:
                 os.close(fd)
                 raise
-            os.close(fd)  # the previous writer removed the file between our open and our lock: retry
+            os.close(fd)  # the file has been removed, here or by its previous writer: retry
 
     def _close(self) -> None:
         stream = self._stream

@@ -50,7 +50,7 @@ class DumpedStream:
         if len(groups) != summary.groups:
             raise self._damaged("a group")
         ends = (ZERO_ID, ZERO_ID, True) if state.origin == ZERO_ID else (state.last, state.trimmed, state.is_exact)
-        added = min(summary.removed + self._length, 2**63 - 1)
+        added = min(summary.removed + self._length, 2**63 - 1) if summary.removed else 0
         yield Bounds(*ends, state.max_age_ms, added, summary.max_deleted, summary.keeps_unhandled).item()
         for name, record in groups.items():
             yield GroupPart(name, record.position, record.entries_read, min(record.trimmed, 2**63 - 1)).item()

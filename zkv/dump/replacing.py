@@ -1,8 +1,7 @@
 """Replaces keys by copies of collections, for loads and imports (SAFETY 51).
 
 A key keeps its value until its whole copy is at the primary (`zkv.core.protocol.replacements`), so a failure needs no
-cleanup. Only `write_in_place` deletes a key first. Small collections share their requests. This module does no I/O: it
-defines procedures (`zkv.client.plans`).
+cleanup. Small collections share their requests. This module does no I/O: it defines procedures (`zkv.client.plans`).
 """
 
 from __future__ import annotations
@@ -12,7 +11,6 @@ from itertools import chain
 from typing import Any, Final
 
 from zkv.client.collections.calls import call_failure, result_of
-from zkv.client.collections.stored_items import adding_call
 from zkv.client.plans import Many, Pause, Procedure
 from zkv.client.translate import replies_of
 from zkv.core import operations
@@ -20,14 +18,14 @@ from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration
 from zkv.core.key_names import name_of
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import DEQUE, PAGE_BYTES
+from zkv.core.protocol.collections import PAGE_BYTES
 from zkv.core.protocol.replacements import INSTALMENT_CALLS, INVALID, KEPT, LOST, Instalment
 from zkv.core.shardmap import ShardMap
 from zkv.dump import rebuilding
 from zkv.dump.load_batches import Loaded
 from zkv.dump.rebuilding import Copy, calls_of
 from zkv.dump.tally import WriteCounts, WriteTally, main_error
-from zkv.errors import OutOfMemory, Unavailable, ZkvError
+from zkv.errors import Unavailable, ZkvError
 
 ATTEMPTS: Final = 10
 """How often a large collection is begun. A change of its shard's replicas ends an attempt, and so does another load."""
@@ -92,37 +90,6 @@ class Replacer:
             if not first.is_last:
                 yield from self._write_large(copy, chain([(first, count)], instalments))
         yield from self._send(small)
-
-    def write_in_place(self, copy: Copy, warn: Callable[[str | bytes], object]) -> Procedure[None]:
-        """Call `warn`, delete a key, and write its copy, which must be known to fit then. Raises ZkvError.
-
-        The key counts as unknown from the delete until the swap.
-        """
-        assert not self._if_absent
-        try:
-            # A node with a full disk accepts the delete, but nothing after it. The copy supersedes this instalment.
-            yield from self._send([(copy, Instalment(0, 0, [adding_call(DEQUE, [(b"", b"")])], False, False))])
-        except OutOfMemory as error:
-            if not error.limit_bytes or error.namespace is not None:  # the delete frees only the node's memory
-                raise
-        warn(copy.key)
-        uncounted = Replacer(
-            self._manager, self._now_ms, WriteTally(), self._report, if_absent=False, timeout_s=self._timeout_s
-        )
-
-        def finish(call: Call, _: ShardMap) -> ZkvError | None:
-            return main_error(replies_of(call, self._manager))
-
-        self._tally.begin(1)
-        try:
-            failure = yield Many(operations.DELETE, [copy.key], finish, timeout_s=self._timeout_s, stored=True)
-            if failure:
-                raise failure
-            yield from uncounted.write([copy])
-        except ZkvError as error:
-            error.args = (f"{name_of(copy.key).describe()} may now be missing: {error.args[0]}",)
-            raise
-        self._tally.end(1, WriteCounts(1))
 
     def _write_large(self, copy: Copy, instalments: Iterable[tuple[Instalment, int]]) -> Procedure[None]:
         for attempt in range(ATTEMPTS):

@@ -1,35 +1,27 @@
 """Estimates the room that the keys of a load take at one replica. This module is pure.
 
-A load is refused only on a low estimate, and deletes a collection to make room only on a high one (SAFETY 51).
+The estimates are low, so that no load is refused that would have fitted.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import islice
 from typing import Any, Final
 
-from zkv.client.collections.stored_items import JOB_LENGTH, Item
-from zkv.client.streams.copies import GroupPart
+from zkv.client.collections.stored_items import Item
 from zkv.core import operations
 from zkv.core.keys import NUMBER_BYTES, member_prefix
 from zkv.core.namespaces import Key
-from zkv.core.node.memory.growth import size_in_memory, size_in_quota
+from zkv.core.node.memory.growth import size_in_quota
 from zkv.core.protocol import inline
 from zkv.core.protocol.collections import DEQUE, JOB_FIELDS, QUEUE, SORTED_SET, STREAM, Header
-from zkv.core.protocol.groups import GROUP_NAME_BYTES
 from zkv.dump.rebuilding import Copy
 
 _ANCHOR: Final = member_prefix(0, 0)
 _POSITION: Final = bytes(8)
 _TAG: Final = bytes(1)
 """Stands for the letter that distinguishes the members of one item."""
-_RECORD: Final = bytes(96)
-"""At least as long as the suffix or the value of any bookkeeping member of a stream, without the names in it."""
-_STREAM_RECORDS: Final = 3
-"""Its state, its summary and the version of its swap."""
-_RUN_RECORDS: Final = 4
-"""A run of pending entries, and its places in three indexes."""
 
 _Member = tuple[bytes, Any]
 """(suffix, value) of about the size of a member."""
@@ -42,18 +34,10 @@ def least_size(key: Key, value: Any) -> int:
 
 def least_size_of(copy: Copy) -> int:
     """Return a low estimate of the size of a collection, both in memory and in a quota."""
-    return sum(least_size(key, value) for key, value in _entries_of(copy, _least_members))
+    return sum(least_size(key, value) for key, value in _entries_of(copy))
 
 
-def most_size_of(copy: Copy, *, in_quota: bool = False) -> int:
-    """Return a high estimate of the memory of a collection, or of its size in a quota."""
-    entries = _entries_of(copy, _most_members)
-    if in_quota:
-        return sum(size_in_quota(key, value) for key, value in entries)
-    return size_in_memory(*next(entries), copy.expires_ms) + sum(size_in_memory(*entry, 0) for entry in entries)
-
-
-def _entries_of(copy: Copy, members_of: Callable[[int, Item], list[_Member]]) -> Iterator[tuple[Key, Any]]:
+def _entries_of(copy: Copy) -> Iterator[tuple[Key, Any]]:
     """Yield the entries in which a node stores a collection, beginning with its header."""
     if copy.kind in inline.KINDS:
         items = islice(copy.items(), inline.MAX_ITEMS + 1)
@@ -65,10 +49,10 @@ def _entries_of(copy: Copy, members_of: Callable[[int, Item], list[_Member]]) ->
             return
     yield copy.key, Header(copy.kind, 0, 0, 0).packed()
     yield _ANCHOR, copy.key
-    yield from ((_ANCHOR + suffix, value) for item in copy.items() for suffix, value in members_of(copy.kind, item))
+    yield from ((_ANCHOR + suffix, value) for item in copy.items() for suffix, value in _members_of(copy.kind, item))
 
 
-def _least_members(kind: int, item: Item) -> list[_Member]:
+def _members_of(kind: int, item: Item) -> list[_Member]:
     name, value = item[:2]
     if kind == SORTED_SET:
         return [(_TAG + name, value), (_TAG + name + bytes(NUMBER_BYTES), True)]
@@ -77,22 +61,3 @@ def _least_members(kind: int, item: Item) -> list[_Member]:
     if kind == STREAM:
         return [(_TAG + name, value)] if name else []
     return [(_POSITION if kind == DEQUE else name, value)]
-
-
-def _most_members(kind: int, item: Item) -> list[_Member]:
-    name = item[0]
-    members = _least_members(kind, item)
-    if kind == QUEUE:  # the longest place has a line, a priority, a due time and a sequence number
-        return [*members[:-1], (_TAG + 3 * _POSITION, name), *((_TAG + name, cause) for cause in item[JOB_LENGTH:])]
-    if members:
-        return members
-    group = GroupPart.of(item)
-    if group is None:
-        return [(_RECORD, _RECORD)] * _STREAM_RECORDS
-    consumers = {*group.consumers, *(run.consumer for run in group.pending)}
-    members = [(_RECORD + bytes(GROUP_NAME_BYTES), _RECORD)] * (1 + len(consumers))
-    for run in group.pending:
-        members += [(_RECORD + run.consumer, _RECORD)] * _RUN_RECORDS
-        if run.cause:
-            members.append((_RECORD, run.cause))
-    return members

@@ -23,5 +23,5 @@ are they written to the cluster, so invalid input changes nothing.
     redis_groups    reads the consumer groups of a stream in Redis
     stream_parts    checks the parts of each stream, and puts them into the order for writing
     staging         checks the records, resolves duplicates, and holds them until they are written
-    exporting       scans a cluster for records
+    exporting       reads the records of an export from a snapshot
 """

@@ -5,8 +5,8 @@ given. Strings and small collections are read in batches, each with one command,
 large collection is read in pages. It is then read again, because only a comparison shows a read-only user that it has
 changed.
 
-A stream keeps its ids, and the fields of an entry become a dict. It is read once, up to its last id at the start, and
-then its groups are read.
+A stream keeps its ids, and the fields of an entry become a dict. It is read once, and then its groups are read. If it
+is large, its state is compared after each page. A collection that has changed between its pages fails the import.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from zkv.core.protocol.collections import DEQUE, HASH, SET, SORTED_SET, STREAM
 from zkv.core.protocol.streams import ZERO_ID
 from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.dump.load_batches import BATCH_BYTES
+from zkv.errors import ZkvError
 from zkv.text.render import counted
 from zkv.transfer.records import Record, in_parts
 from zkv.transfer.redis_groups import group_pages, stream_id
@@ -66,8 +67,7 @@ _TYPES: Final = {
     b"stream": _Type(STREAM, "xlen", ()),
 }
 _REMARKS: Final = {
-    "changed": "changed while they were read, so items may be missing or repeated",
-    "field TTLs": "have fields with TTLs of their own, which were copied without them and will not expire",
+    "field TTLs": "have fields with TTLs of their own, which are copied without them and will not expire",
     "repeated fields": "have entries in which a field repeats, which were stored as lists of pairs instead of dicts",
     "long TTL": "have a TTL of over 100 years, which was shortened to that",
 }
@@ -131,6 +131,12 @@ class RedisSource:
     def left_out(self) -> int:
         """The number of matching keys that Redis still had, and that were not copied."""
         return self.skipped.total() - self.skipped["vanished"]
+
+    def losses(self) -> list[str]:
+        """Describe what the copied keys lack, once `records` has ended."""
+        if self._server.has_field_ttls is None:
+            return ["the user may not run HPTTL, so fields of hashes may lose TTLs of their own"]
+        return [self._describe_remark("field TTLs")] if self._remarks["field TTLs"] else []
 
     # --- choosing -----------------------------------------------------------------------------------------------------
 
@@ -209,7 +215,7 @@ class RedisSource:
         yield first
         yield from parts
         if copied != sum(checksum for checksum, _ in self._pages(key)):
-            self._remark("changed", key)
+            raise self._changed(key)
 
     def _pages(self, key: _Key) -> Iterator[tuple[int, list[RawItem]]]:
         """Yield the checksum and the items of each page. Stop early if the key gets another type.
@@ -260,20 +266,22 @@ class RedisSource:
         last = stream_id(info["last-generated-id"])
         remarks = set[str]()
         items = self._entries(entries, remarks)
-        first_info = info
-        after = ZERO_ID
         yield [_with_totals(_first_bounds(items, info), info).item(), *items]
+        is_paged = len(items) == count
+        if is_paged and not _begins_at_or_before(info, items[0][0]):
+            raise self._changed(key)
+        after = ZERO_ID
+        # If one command has read all entries, the loop only gets those that were added before the XINFO.
         while items and (after := items[-1][0]) < last:
-            entries, info = self._server.ask(_stream_commands(key, after, count))
-            items = self._entries(entries, remarks) if isinstance(entries, list) else []
-            oldest = info["first-entry"] if isinstance(info, dict) else None
-            if oldest and stream_id(oldest[0]) <= after:
-                yield items
-            else:  # trimming may have overtaken the copy
-                remarks.add("changed")
-                yield [Bounds(last, id_beside(items[0][0], -1) if items else last, is_exact=False).item(), *items]
-        if first_info["groups"]:
-            yield from group_pages(self._server, key.name, first_info, max(after, last))
+            entries, now = self._server.ask(_stream_commands(key, after, count))
+            if not (isinstance(entries, list) and isinstance(now, dict) and _begins_at_or_before(now, after)):
+                raise self._changed(key)
+            if is_paged and _entries_state(now) != _entries_state(info):
+                raise self._changed(key)
+            items = self._entries(entries, remarks)
+            yield items
+        if info["groups"]:
+            yield from group_pages(self._server, key.name, info, max(after, last))
         for kind in sorted(remarks):
             self._remark(kind, key)
 
@@ -343,6 +351,19 @@ class RedisSource:
         self._remarks[kind] += 1
         self._add_example(kind, self._describe(key))
 
+    def _describe_remark(self, kind: str) -> str:
+        count = self._remarks[kind]
+        names = ", ".join(self._examples[kind])
+        if count > _NAMES_SHOWN:
+            names += ", …"
+        return f"keys that {_REMARKS[kind]}: {count} ({names})"
+
+    def _changed(self, key: _Key) -> ZkvError:
+        return ZkvError(
+            f"{self._describe(key)} changed in Redis while it was read, so its copy could miss or repeat items: stop "
+            "the programs that write to it, or select other keys with --match"
+        )
+
     def _add_example(self, kind: str, text: str) -> None:
         if len(self._examples[kind]) < _NAMES_SHOWN:
             self._examples[kind].append(text)
@@ -353,11 +374,7 @@ class RedisSource:
         if self.skipped:
             yield "skipped in Redis: " + ", ".join(f"{n} {kind}" for kind, n in sorted(self.skipped.items()))
         yield from (f"not copied: {cause}" for cause in self._examples["unstorable"])
-        for kind, count in self._remarks.items():
-            names = ", ".join(self._examples[kind])
-            if count > _NAMES_SHOWN:
-                names += ", …"
-            yield f"keys that {_REMARKS[kind]}: {count} ({names})"
+        yield from map(self._describe_remark, self._remarks)
         if server.has_field_ttls is None:
             yield "the user may not run HPTTL, so fields of hashes may have lost TTLs of their own"
         if server.other_databases is None:
@@ -389,6 +406,16 @@ def _page_items(key: _Key) -> int:
 def _stream_commands(key: _Key, after: bytes, count: int) -> list[Command]:
     """Return the commands that read the entries after an id, and then the state of their stream."""
     return [("xrange", key.name, str(id_text(id_beside(after, 1))), "+", count), ("xinfo_stream", key.name)]
+
+
+def _begins_at_or_before(info: dict[str, Any], entry_id: bytes) -> bool:
+    """Return whether a reply to XINFO STREAM shows that trimming has not passed an entry."""
+    return bool(info["first-entry"]) and stream_id(info["first-entry"][0]) <= entry_id
+
+
+def _entries_state(info: dict[str, Any]) -> list[Any]:
+    """Return the part of a reply to XINFO STREAM that changes with the entries, and not with the groups."""
+    return [info.get(name) for name in ("length", "last-generated-id", "entries-added", "first-entry", "last-entry")]
 
 
 def _first_bounds(entries: Sequence[Item], info: dict[str, Any]) -> Bounds:

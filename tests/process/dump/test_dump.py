@@ -100,11 +100,11 @@ def empty(kv: Client) -> None:
 
 
 def run_dump(cluster: LocalCluster, file: Path | str, *options: str) -> Any:
-    return json.loads(succeed("admin", "dump", str(file), "--json", "--manager", cluster.manager, *options))
+    return json.loads(succeed("admin", "dump", str(file), "--json", "--yes", "--manager", cluster.manager, *options))
 
 
 def run_load(cluster: LocalCluster, file: Path | str, *options: str) -> Any:
-    return json.loads(succeed("admin", "load", str(file), "--json", "--manager", cluster.manager, *options))
+    return json.loads(succeed("admin", "load", str(file), "--json", "--yes", "--manager", cluster.manager, *options))
 
 
 def run_failing(status: int, *arguments: str) -> str:
@@ -262,7 +262,7 @@ def test_load_into_non_empty_cluster_prompts_on_terminal(cluster: LocalCluster, 
     succeed("admin", "dump", str(tmp_path / "dump"), **manager)
     kv.put("key", "new")
     done = answering("n", "admin", "load", str(tmp_path / "dump"), **manager)
-    assert re.search(rf"\b1\b.*{re.escape(cluster.manager)}.*\b1\b", done.stdout)
+    assert re.search(rf"Overwrite 1 key .*{re.escape(cluster.manager)}", done.stdout)
     check_wording(done.stdout)
     assert (done.returncode, kv.get("key")) == (130, "new")
     kv.delete("key")
@@ -456,7 +456,8 @@ def test_interrupted_dump_removes_partial_file_and_keeps_old_file(
         cluster.pause("server1")  # so that the dump cannot finish
         try:
             begun = (tmp_path / "file.zkv.partial").exists
-            return run_interrupted(number, begun, "dump", str(file), "--manager", cluster.manager, "--timeout=60")
+            options = "--yes", "--manager", cluster.manager, "--timeout=60"
+            return run_interrupted(number, begun, "dump", str(file), *options)
         finally:
             cluster.resume("server1")
 

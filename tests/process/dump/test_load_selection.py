@@ -26,7 +26,7 @@ def file(tmp_path):
 
 
 def admin(cluster, *arguments):
-    return json.loads(succeed("admin", *arguments, "--json", "--manager", cluster.manager))
+    return json.loads(succeed("admin", *arguments, "--json", "--yes", "--manager", cluster.manager))
 
 
 def connect(cluster, namespace=None):
@@ -90,7 +90,7 @@ def test_one_namespace_is_dumped_and_loaded_alone_or_under_another_name(cluster,
     assert admin(cluster, "load", file, "--namespace", "shop", "--prefix", "ca")["keys"] == 1
     assert admin(cluster, "load", file, "--namespace", "shop")["keys"] == 8
     assert [contents(cluster, namespace) for namespace in tags] == [changed, before["shop"], changed]
-    succeed("admin", "load", file, "--namespace", "shop2", "--manager", f"{cluster.manager}/shop2")
+    succeed("admin", "load", file, "--yes", "--namespace", "shop2", "--manager", f"{cluster.manager}/shop2")
     admin(cluster, "load", file, "--namespace", "shop2", "--into", "")
     assert [contents(cluster, namespace) for namespace in tags] == [before["shop2"], before["shop"], before["shop2"]]
 
@@ -144,7 +144,7 @@ def test_load_and_import_skip_a_rendezvous_but_no_other_key_with_its_prefix(clus
         kv.mput(own | RENDEZVOUS)
         kv.hash("torchrun:runs").put("a", 1)
         admin(cluster, "dump", file)
-        succeed("client", "export", exported, "--manager", cluster.manager)
+        succeed("client", "export", exported, "--yes", "--manager", cluster.manager)
         for command in (("admin", "load", file, "--yes"), ("client", "import", exported)):
             kv.flush("torchrun:")
             kv.put("torchrun:last", "newer")
@@ -167,11 +167,11 @@ def test_import_leaves_locks_out(cluster, tmp_path):
     with connect(cluster) as kv:
         kv.put("data", 1)
         with kv.lock("report", ttl_s=1000):
-            succeed("client", "export", exported, "--manager", cluster.manager)
+            succeed("client", "export", exported, "--yes", "--manager", cluster.manager)
         with kv.lock("report", ttl_s=1000) as lock:
-            succeed("client", "import", exported, "--with-locks", "--manager", cluster.manager)
+            succeed("client", "import", exported, "--yes", "--with-locks", "--manager", cluster.manager)
             lock.renew()
-        succeed("client", "import", exported, "--manager", cluster.manager)
+        succeed("client", "import", exported, "--yes", "--manager", cluster.manager)
         assert not kv.exists("zkv:lock:report")
 
 
@@ -190,7 +190,7 @@ def test_fencing_tokens_exceed_those_of_the_dumped_cluster(cluster, file):
         epochs = [shard.epoch for shard in link.map().shards]
         admin(cluster, "load", file)
         write_dump(file, {"data": 2}, position=2**64 - 1)
-        loaded = run("admin", "load", file, "--manager", cluster.manager)
+        loaded = run("admin", "load", file, "--yes", "--manager", cluster.manager)
         assert (loaded.returncode, kv.get("data"), "fencing tokens" in loaded.stderr) == (0, 2, True)
         assert [shard.epoch for shard in link.map().shards] == epochs
 
@@ -216,5 +216,5 @@ def test_load_with_a_client_secret_warns_about_fencing_tokens(steady_cluster, fi
     succeed("admin", "secret", "client", clients, "--secret", own)
     write_dump(file, {"data": 1})
     manager = steady_cluster(1, shards=2, secret=own).manager
-    loads = [run("admin", "load", file, "--manager", manager, "--secret", secret) for secret in (clients, own)]
+    loads = [run("admin", "load", file, "--yes", "--manager", manager, "--secret", each) for each in (clients, own)]
     assert [(load.returncode, "fencing tokens" in load.stderr) for load in loads] == [(0, True), (0, False)]

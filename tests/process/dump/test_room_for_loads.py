@@ -19,7 +19,7 @@ def tools(request, tmp_path):
     saving, restoring = ((*words, str(tmp_path / "file"), "--namespace=shop") for words in TOOLS[request.param])
 
     def restore(kv):
-        done = run(*restoring, "--json", "--manager", kv.manager)
+        done = run(*restoring, "--yes", "--json", "--manager", kv.manager)
         return done.returncode, json.loads(done.stdout) | {"stderr": done.stderr}
 
     return lambda kv: succeed(*saving, "--manager", kv.manager), restore
@@ -46,7 +46,7 @@ def test_quota_counts_the_difference_and_evictions_are_reported(steady_cluster, 
 
 
 @pytest.mark.parametrize(("nodes", "eviction", "quota"), [(1, "none", None), (1, "lru", None), (2, "none", "2700KiB")])
-def test_collection_that_fits_only_once_is_replaced_in_place(steady_cluster, tools, nodes, eviction, quota):
+def test_collection_that_fits_only_once_is_not_replaced(steady_cluster, tools, nodes, eviction, quota):
     cluster, (save, restore) = steady_cluster(nodes, shards=4, memory_limit_bytes=4 * 2**20, eviction=eviction), tools
     with cluster.client(namespace="shop", timeout_s=WAIT_S) as kv:
         kv.deque("line").extend([KILOBYTE] * 2000), kv.hash("small").put("field", 1)
@@ -54,10 +54,11 @@ def test_collection_that_fits_only_once_is_replaced_in_place(steady_cluster, too
         kv.deque("line").append("mistake"), kv.put("bystander", 1)
         if quota:
             cluster.set_namespace("shop", quota=quota, eviction="none")
-        for _ in range(2):
-            status, result = restore(kv)
-            assert (status, result["keys"], result["stderr"].count("in place")) == (0, 2, 1)
-            assert (list(kv.deque("line")), kv.get("bystander")) == ([KILOBYTE] * 2000, 1)
+        status, result = restore(kv)
+        assert (status, result["error"], result["done"], result["unknown"]) == (3, "OutOfMemory", 0, 0)
+        assert (list(kv.deque("line")), kv.get("bystander")) == ([KILOBYTE] * 2000 + ["mistake"], 1)
+        kv.delete("line")
+        assert (restore(kv)[0], len(kv.deque("line"))) == (0, 2000)
 
 
 @pytest.mark.parametrize("obstacle", ["memory", "memory after the check", "quota"])
@@ -89,7 +90,7 @@ def test_dry_run_warns_of_a_load_that_lacks_room(steady_cluster, tmp_path):
     with cluster.client(timeout_s=WAIT_S) as kv:
         kv.deque("line").extend([KILOBYTE] * 2000)
         succeed("admin", "dump", *words)
-        assert "in place" in json.loads(run("admin", "load", *words, "--dry-run").stdout)["warning"]
+        assert "both the old and the new" in json.loads(run("admin", "load", *words, "--dry-run").stdout)["warning"]
         assert json.loads(run("admin", "load", *words, "--if-absent").stdout)["kept"] == 1
         kv.delete("line"), kv.deque("other").extend([KILOBYTE] * 2000)
         assert "--memory-limit" in json.loads(run("admin", "load", *words, "--dry-run").stdout)["warning"]

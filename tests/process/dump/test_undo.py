@@ -50,7 +50,7 @@ def zkv(cluster, kv):
 
 
 def load(zkv, *arguments):
-    return json.loads(zkv("admin", "load", "file.zkv", *arguments, "--json"))
+    return json.loads(zkv("admin", "load", "file.zkv", *arguments, "--yes", "--json"))
 
 
 def flush(zkv, *arguments):

@@ -70,13 +70,26 @@ def test_expiries_delays_and_claims_keep_their_length(pair, tool, tmp_path):
     save, restore = TOOLS[tool]
     at(origin, save)
     (file,) = [*tmp_path.glob("*.zkv"), *tmp_path.glob("*.jsonl")]
-    assert ("max_age_s" in at(target, f"{restore} {file.name}").stderr) == (tool != "export")
+    at(target, f"{restore} {file.name}")
 
     assert [target.ttl("key"), target.ttl("hash")] == [AN_HOUR] * 2
     lines = {line.get("collection"): line for line in map(json.loads, at(target, "client export").stdout.splitlines())}
     assert datetime.fromisoformat(lines[None]["expires_at"]).timestamp() - time.time() == AN_HOUR
     (pending,) = lines["stream"]["groups"][0]["pending"]
     assert [lines["queue"]["items"][0]["delay"], pending["delay"], pending["idle"]] == [AN_HOUR] * 3
+
+
+@pytest.mark.parametrize("tool", ["dump", "export"])
+def test_stream_that_would_lose_entries_early_needs_confirmation(pair, clusters, tool, tmp_path):
+    origin, target = pair
+    origin.stream("log", max_age_s=HOUR_S).add("entry")
+    save, restore = TOOLS[tool]
+    at(origin, save)
+    (file,) = tmp_path.glob("file.*")
+    done = run(*restore.split(), file.name, "--manager", target.manager)
+    is_ahead = target.manager == clusters[1].manager
+    assert (done.returncode, target.count()) == ((2, 0) if is_ahead else (0, 1))
+    assert ("max_age_s" in at(target, f"{restore} {file.name} --yes").stderr) == is_ahead
 
 
 def test_dry_run_without_a_cluster_counts_by_the_date(pair, monkeypatch):

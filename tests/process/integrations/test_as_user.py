@@ -268,8 +268,8 @@ def test_dump_load_export_and_import(tenant, kv, tmp_path):
     kv.hash("hash").put("field", 1), kv.set("set").add(1), kv.stream("stream").add(1), kv.queue("jobs").put("job")
     expected, dump, export = content(), str(tmp_path / "dump.zkv"), str(tmp_path / "export.jsonl")
     for secret, is_scoped in ((tenant.reader, True), (tenant.writer, False)):
-        tenant.command(secret, "admin", "dump", dump)
-        tenant.command(secret, "client", "export", export)
+        tenant.command(secret, "admin", "dump", dump, "--yes")
+        tenant.command(secret, "client", "export", export, "--yes")
         for restore in (("admin", "load", dump, "--yes"), ("client", "import", export)):
             for prefix in ("", b"", ()):
                 kv.flush(prefix)

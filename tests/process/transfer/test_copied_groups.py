@@ -18,10 +18,10 @@ from tests.process.transfer.test_redis_import import READER, source, url_of  # n
 from tests.process.transfer.test_transfer import needs_redis
 from tests.support.collections import JOBS
 from tests.support.grouped_streams import CAUSE, HOUR_MS, PYTHON, caller, claims_of, entry, fill_groups, state_of
-from zkv.client.collections.stored_items import ItemPages
 from zkv.core.protocol.collections import EXPIRED_CAUSE
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE, GROUP_NAME_BYTES, GroupCounts, StreamInfo
 from zkv.core.protocol.streams import ZERO_ID
+from zkv.dump.snapshots import SnapshotWriter
 from zkv.errors import GroupDeleted
 from zkv.transfer import redis_server
 
@@ -123,28 +123,23 @@ def test_if_absent_fills_a_stream_that_a_worker_has_created_again(tool, kv, run,
     assert (len(kv.stream("trimmed")), kv.get("other kind")) == (0, 1)
 
 
-@pytest.mark.parametrize("calls", range(1, 9))
-def test_export_of_a_busy_stream_delivers_or_counts_each_unhandled_entry(calls, kv, run, monkeypatch):
-    """After one of the export's calls, a worker takes entries, and a trim removes some that it holds and some more."""
+def test_export_of_a_busy_stream_delivers_each_unhandled_entry_once(kv, run, monkeypatch):
+    """During the export, a worker takes entries, and a trim removes some that it holds and some more."""
     add_numbers(stream := kv.stream("s"), range(1, 1101))
     (do := caller(kv))("group.create", b"g", ZERO_ID, -1, False)
     do("group.take", b"g", 10, 0, 5)
-    steps = iter(range(1, 99))
 
     def change():
-        if next(steps) == calls:
-            do("group.take", b"g", 20, 0, 5), stream.trim(before="51-0"), do("group.take", b"g", 30, 0, 5)
+        do("group.take", b"g", 20, 0, 5), stream.trim(before="51-0"), do("group.take", b"g", 30, 0, 5)
 
     with monkeypatch.context() as patch:
-        after_call(patch, ItemPages, "_call", change)
+        after_call(patch, SnapshotWriter, "next_request", change)
         exported = run("client", "export").stdout
-    run("client", "import", "-", stdin=exported)
-    delivered = set()
+    run("client", "import", "-", "--yes", stdin=exported)
+    delivered = []
     while rows := do("group.take", b"g", 1000, HOUR_MS, 5):
-        delivered.update(row[3] for row in rows)
-    lost = set(range(1, 1101)) - delivered
-    assert lost <= set(range(1, 51))
-    assert len(lost) <= counts_of(kv).trimmed <= 50
+        delivered.extend(row[3] for row in rows)
+    assert (sorted(delivered), counts_of(kv).trimmed) == (list(range(1, 1101)), 0)
 
 
 def test_run_of_any_length_is_imported(kv, run):

@@ -9,7 +9,7 @@ from tests.process.support import WAIT_S, cluster_of_module, invoke
 from tests.process.transfer.test_redis_import import READER, source, url_of  # noqa: F401
 from tests.process.transfer.test_transfer import needs_redis
 from zkv import EntriesLost
-from zkv.client.collections.stored_items import ItemPages
+from zkv.dump.snapshots import SnapshotWriter
 from zkv.dump.tally import WriteTally
 from zkv.transfer import redis_server, redis_source
 
@@ -45,7 +45,7 @@ def run(kv):
 @pytest.fixture(params=TOOLS)
 def tools(request, run, tmp_path):
     """Functions that save the cluster in a file, and that write the file back."""
-    save, restore = ((*words, str(tmp_path / "file")) for words in TOOLS[request.param])
+    save, restore = ((*words, str(tmp_path / "file"), "--yes") for words in TOOLS[request.param])
     return lambda: run(*save), lambda **options: run(*restore, **options)
 
 
@@ -133,24 +133,21 @@ def test_writer_during_a_copy_adds_to_the_old_stream_and_then_to_the_new_one(kv,
 
 
 @pytest.mark.parametrize(
-    ("change", "first", "last"),
+    "change",
     [
-        (lambda kv: kv.stream("s").add("new"), 1, 2500),
-        (lambda kv: kv.stream("s").trim(before="1000-0"), 1, 2500),
-        (lambda kv: kv.stream("s").trim(before="2001-0"), 2001, 2500),
-        (lambda kv: kv.delete("s"), 2501, 2500),
-        (lambda kv: kv.put("s", 1), 2501, 2500),
+        lambda kv: kv.stream("s").add("new"),
+        lambda kv: kv.stream("s").trim(before="2001-0"),
+        lambda kv: kv.delete("s"),
+        lambda kv: kv.put("s", 1),
     ],
 )
-def test_export_of_a_changing_stream_ends_and_has_no_gap(change, first, last, kv, run, monkeypatch):
+def test_export_of_a_changing_stream_has_the_entries_of_its_start(change, kv, run, monkeypatch):
     add_numbers(stream := kv.stream("s"), range(1, 2501))
     with monkeypatch.context() as patch:
-        after_call(patch, ItemPages, "_call", lambda: change(kv))
+        after_call(patch, SnapshotWriter, "next_request", lambda: change(kv))
         exported = run("client", "export")
-    assert "changed" in exported.stderr
-    run("client", "import", "-", stdin=exported.stdout)
-    assert ([entry.value for entry in stream], stream.last_id()) == (list(range(first, last + 1)), "2500-0")
-    assert stream.follow(from_start=True).position == f"{first - 1}-0"
+    run("client", "import", "-", "--yes", stdin=exported.stdout)
+    assert ([entry.value for entry in stream], stream.last_id()) == (list(range(1, 2501)), "2500-0")
 
 
 @pytest.mark.parametrize(
@@ -192,8 +189,8 @@ def test_redis_streams_keep_ids_and_fields(kv, run, source):  # noqa: F811
 
 
 @needs_redis
-@pytest.mark.parametrize(("kept", "first"), [(1000, 1), (100, 502)])
-def test_large_redis_stream_that_changes_is_copied_without_a_gap(kept, first, kv, run, source, monkeypatch):  # noqa: F811
+@pytest.mark.parametrize("kept", [1000, 100])
+def test_large_redis_stream_that_changes_fails_the_import(kept, kv, run, source, monkeypatch):  # noqa: F811
     with source.pipeline() as pipeline:
         for number in range(1, 601):
             pipeline.xadd("s", {"n": number}, id=f"{number}-0")
@@ -208,9 +205,24 @@ def test_large_redis_stream_that_changes_is_copied_without_a_gap(kept, first, kv
 
     monkeypatch.setattr(redis_server.RedisServer, "ask", ask_and_add)
     monkeypatch.setattr(redis_source, "WHOLE_ITEMS", 10)
-    summary = run("client", "import", url_of(source)).stdout
-    numbers = [int(entry.value["n"]) for entry in kv.stream("s")]
-    assert (numbers, "changed" in summary) == (list(range(first, max(600, numbers[-1]) + 1)), first > 1)
+    assert "changed in Redis" in run("client", "import", url_of(source), status=3).stderr
+    assert kv.count() == 0
+
+
+@needs_redis
+def test_fields_lose_their_ttls_only_after_confirmation(kv, run, source, monkeypatch):  # noqa: F811
+    source.hset("login", "otp", 1)
+    ask = redis_server.RedisServer.ask
+
+    def ask_newer_server(self, commands):
+        return [[60_000]] if commands and commands[0][0] == "hpttl" else ask(self, commands)
+
+    monkeypatch.setattr(redis_server.RedisServer, "ask", ask_newer_server)
+    monkeypatch.setattr(redis_server, "_has_field_ttls", lambda _: True)
+    run("client", "import", url_of(source), status=2)
+    assert kv.count() == 0
+    run("client", "import", url_of(source), "--yes")
+    assert kv.hash("login").get("otp") == "1"
 
 
 def test_unknown_collection_is_named_before_its_fields(run):

@@ -91,14 +91,13 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("name", CHANGES)
-def test_collection_that_changes_between_two_pages_is_named(source, monkeypatch, name):
+def test_collection_that_changes_between_two_pages_fails_the_import(source, monkeypatch, name):
     key, change = CHANGES[name]
     fill(source)
     source.delete(*{"list", "hash", "set", "zset"} - {key})
     after_each_page(monkeypatch, lambda: change(source))
-    assert (
-        f"changed while they were read, so items may be missing or repeated: 1 ('{key}')" in dry_run(url_of(source))[1]
-    )
+    copied, error = dry_run(url_of(source), status=3)
+    assert (copied, f"'{key}' changed in Redis" in error) == ({}, True)
 
 
 def test_odd_keys_are_reported_and_do_not_stop_the_others(source, monkeypatch):

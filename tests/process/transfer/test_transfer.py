@@ -2,6 +2,7 @@
 
 import json
 import pickle
+import time
 from collections import OrderedDict
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -20,11 +21,12 @@ from tests.support.services import missing, until
 from zkv import Client
 from zkv.cli.client import main
 from zkv.client.collections.elements import unpacked_element
+from zkv.core.dates import TimeAndDate
 from zkv.core.protocol import wire
 from zkv.dump import loading
 from zkv.errors import TimedOut
 from zkv.transfer import staging
-from zkv.transfer.exporting import scan_records
+from zkv.transfer.exporting import snapshot_records
 
 pytestmark = pytest.mark.process
 needs_redis = pytest.mark.skipif(bool(missing("redis-server")), reason=missing("redis-server") or "")
@@ -54,8 +56,12 @@ def run(cluster):
     return run
 
 
+def records_of(kv):
+    return snapshot_records(kv, "", TimeAndDate(0, time.time_ns() // 10**6))
+
+
 def stored(kv):
-    return {(record.namespace, record.key): wire.pack(record.value) for record in scan_records(kv, "")}
+    return {(record.namespace, record.key): wire.pack(record.value) for record in records_of(kv)}
 
 
 def test_export_and_import_keep_all_keys_values_and_ttls(cluster, kv, run, tmp_path):
@@ -85,7 +91,8 @@ def test_collections_round_trip_and_a_missing_part_is_refused(kv, run):
     assert not contents(kv)
     for duplicates in ("first", "last"):
         assert (
-            json.loads(run("import", "-", "--duplicates", duplicates, stdin="".join(lines * 2)).stdout)["keys"] == KEYS
+            json.loads(run("import", "-", "--yes", "--duplicates", duplicates, stdin="".join(lines * 2)).stdout)["keys"]
+            == KEYS
         )
         assert contents(kv) == before
     run("import", "-", "--namespace", "shop", stdin=run("export", "--prefix", "ha").stdout)
@@ -94,7 +101,7 @@ def test_collections_round_trip_and_a_missing_part_is_refused(kv, run):
 
 @pytest.mark.parametrize("kind", ["deque", "sorted_set", "set"])
 def test_export_has_each_item_once_that_stays_in_a_changing_collection(kind, kv):
-    numbers, collection, warned = range(9000), getattr(kv, kind)("changing"), []
+    numbers, collection = range(9000), getattr(kv, kind)("changing")
     if kind == "deque":
         collection.extend(numbers)
     else:
@@ -105,10 +112,10 @@ def test_export_has_each_item_once_that_stays_in_a_changing_collection(kind, kv)
         "set": lambda: collection.discard(0, 1),
     }[kind]
     exported = []
-    for record in scan_records(kv, "", warned.append):
+    for record in records_of(kv):
         exported += [value if kind == "deque" else unpacked_element(name) for name, value in record.value.items]
         change()
-    assert (exported, len(warned)) == (list(numbers), 1)
+    assert exported == list(numbers)
 
 
 def test_member_beyond_its_limit_stops_the_import_before_any_write(kv, run):
@@ -191,7 +198,7 @@ def test_redis_strings_and_collections_are_copied(kv, run):
         assert (len(kv.sorted_set("zset")), kv.sorted_set("zset").top(2)) == (601, [("top", inf), ("m599", 299.5)])
         assert kv.mget(["k7", b"\xff", "session"]) == ["7", b"\xfe", "é"]
         assert (kv.ttl("session"), kv.ttl("k7")) == (pytest.approx(1000, abs=100), inf)
-        run("import", url, "--keep-sets", "--match", "*set")
+        run("import", url, "--yes", "--keep-sets", "--match", "*set")
         assert (list(kv.set("set")), kv.kind("zset")) == (["a", "b"], "sorted set")
         run("import", url, "--binary", "--match", "k7")
         assert kv.keys(b"k") == [b"k7"]

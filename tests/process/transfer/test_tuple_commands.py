@@ -129,7 +129,7 @@ def test_import_of_csv_parses_listed_keys(kv, run):
     kv.mput(dict.fromkeys(KEYS, 1))
     text = io.StringIO()
     csv.writer(text).writerows([("key", "value"), *((key, "x") for key in run("keys", "--tuple").stdout.splitlines())])
-    run("import", "-", "--tuple-keys", stdin=text.getvalue())
+    run("import", "-", "--tuple-keys", "--yes", stdin=text.getvalue())
     assert contents(kv) == dict.fromkeys(KEYS, "x")
 
 

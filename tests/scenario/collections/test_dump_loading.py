@@ -2,7 +2,6 @@
 
 import io
 from concurrent.futures import Executor, Future
-from types import SimpleNamespace
 
 import pytest
 
@@ -14,7 +13,7 @@ from tests.simulator.variants.load_run import copy_of
 from zkv.client.plans import Many, One
 from zkv.client.streams.copies import pages_of, read_stream
 from zkv.core.node.storage.wal_buffer import DiskStatus
-from zkv.core.operations import DELETE, REPLACE
+from zkv.core.operations import REPLACE
 from zkv.core.protocol.collections import HASH
 from zkv.core.protocol.streams import ZERO_ID
 from zkv.dump import dumped_streams, loading, rebuilding, replacing
@@ -138,32 +137,6 @@ def test_collection_that_expires_during_its_load_does_not_become_permanent(loade
 def test_expired_collection_does_not_replace_a_live_key(loader):
     loaded = loader.write(copies=[hash_of(1, S, expires_ms=100), hash_of(1)], now_ms=lambda: 100)
     assert (loaded.expired, values(loader.bench), loader.call("hash.length")) == (1, ["old", "old"], 1)
-
-
-# --- in place ---------------------------------------------------------------------------------------------------------
-
-
-def in_place(chosen, confirmed, warn=lambda _: None):
-    return loading.InPlace(SimpleNamespace(in_place=chosen, confirm_in_place=lambda copy: copy.key in confirmed), warn)
-
-
-def test_only_a_key_that_is_chosen_and_confirmed_is_deleted_first(loader):
-    warned = []
-    copies = [hash_of(1, key) for key in (S, T, C)]
-    loaded = loader.write(copies=copies, in_place=in_place([S, T], [T, C], warned.append))
-    assert (loaded.keys, warned, loader.sent.count(DELETE)) == (3, [T], 1)
-
-
-@pytest.mark.parametrize(("namespace", "deletes"), [(None, 1), ("shop", 0)], ids=["node", "quota"])
-def test_key_is_deleted_to_free_memory_but_not_if_a_quota_refuses_the_copy(loader, namespace, deletes):
-    def refuse(op):
-        if op == REPLACE:
-            raise OutOfMemory("full", limit_bytes=1000, namespace=namespace)
-
-    loader.before = refuse
-    with pytest.raises(OutOfMemory) as caught:
-        loader.write(copies=[hash_of(1, S)], in_place=in_place([S], [S]))
-    assert (loader.sent.count(DELETE), caught.value.outcome_unknown) == (deletes, bool(deletes))
 
 
 # --- streams ----------------------------------------------------------------------------------------------------------

@@ -8,16 +8,13 @@ from tests.scenario.collection_calls import C, all_members, call
 from tests.scenario.transaction_calls import Runner, cluster, primary
 from tests.scenario.transactions.test_transaction_drafts import take_over
 from tests.simulator.variants.load_run import copy_of
-from zkv.client.streams.copies import Bounds, GroupPart
 from zkv.core import operations
-from zkv.core.node.storage.wal_buffer import DiskStatus
 from zkv.core.protocol import replacements, wire
 from zkv.core.protocol.collections import HASH, KIND_NAMES, PREFIX_OF, QUEUE, SET, STREAM
-from zkv.core.protocol.groups import PendingRun
 from zkv.core.protocol.replacements import Instalment, read_instalment
 from zkv.dump import rebuilding
 from zkv.dump.replacing import Replacer
-from zkv.dump.sizes import least_size_of, most_size_of
+from zkv.dump.sizes import least_size_of
 from zkv.dump.tally import WriteTally
 from zkv.errors import OutOfMemory, TimedOut, ZkvError
 
@@ -146,55 +143,10 @@ def test_copy_whose_items_contradict_each_other_changes_nothing():
 
 
 @pytest.mark.parametrize(("kind", "length"), [*((kind, 100) for kind in KIND_NAMES), (HASH, 2), (SET, 2)])
-def test_estimated_sizes_are_slightly_below_and_above_the_real_one(kind, length):
+def test_estimated_size_is_slightly_below_the_real_one(kind, length):
     write(runner := Runner(cluster()), copy := copy_of(C, kind, 1, length))
     size = runner.bench.op(operations.SIZE, primary(runner.bench, "s"), [C], None, operands=[0], client="r").value
-    assert 0.9 * size < least_size_of(copy) <= size <= most_size_of(copy) < 1.1 * size
-
-
-def demanding_items(kind):
-    ids, text = [number.to_bytes(16) for number in range(1, 30)], "é" * 300
-    if kind == QUEUE:
-        return [(name, text, 7, 60_000, 2, False, b"c" * 300) for name in ids]
-    if kind == STREAM:
-        runs = [PendingRun(name, name, name * 11, 1, False, True, 60_000, 5, b"c" * 300) for name in ids]
-        return [Bounds().item(), *((name, text) for name in ids), GroupPart(b"g" * 180, ids[-1], pending=runs).item()]
-    return [(name, text) for name in ids]
-
-
-@pytest.mark.parametrize("kind", [HASH, QUEUE, STREAM])
-def test_high_estimate_covers_wide_text_causes_and_pending_entries(kind):
-    write(runner := Runner(cluster()), copy := rebuilding.Copy(C, kind, 60_000, demanding_items(kind).__iter__))
-    size = runner.bench.op(operations.SIZE, primary(runner.bench, "s"), [C], None, operands=[0], client="r").value
-    assert size <= most_size_of(copy)
-
-
-def load_in_place(runner, kind, tally):
-    replacer = Replacer("m", int, tally, lambda _: None, if_absent=False, timeout_s=5)
-    runner._run(replacer.write_in_place(copy_of(C, kind, NEW, NEW), lambda _: None))
-
-
-@each_kind
-def test_key_that_is_replaced_in_place_is_never_partial(kind):
-    runner, lengths = with_old(kind), []
-    runner.before = lambda _: lengths.append(length_of(runner, kind))
-    load_in_place(runner, kind, tally := WriteTally())
-    assert (set(lengths), length_of(runner, kind), tally.counts) == ({OLD, 0}, NEW, (1, 0, 0))
-
-
-def test_interrupted_replacement_in_place_counts_as_unknown():
-    before_instalment(runner := with_old(HASH), 3, die)
-    with pytest.raises(TimedOut):
-        load_in_place(runner, HASH, tally := WriteTally())
-    assert (length_of(runner, HASH), tally.counts) == (0, (0, 1, 0))
-
-
-def test_key_is_not_deleted_on_a_node_whose_disk_is_full():
-    runner = with_old(HASH)
-    runner.bench.node(primary(runner.bench, "s")).state.wal.disk = DiskStatus(is_full=True)
-    with pytest.raises(OutOfMemory):
-        load_in_place(runner, HASH, tally := WriteTally())
-    assert (length_of(runner, HASH), tally.counts) == (OLD, (0, 0, 0))
+    assert 0.9 * size < least_size_of(copy) <= size
 
 
 @pytest.mark.parametrize("calls", [[], [b"junk"], [wire.pack(["hash.clear"])], None])

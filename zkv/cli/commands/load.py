@@ -28,30 +28,22 @@ from zkv.cli.common.dump_context import (
     resolve_managers_for,
 )
 from zkv.cli.common.load_text import (
+    confirm_load,
+    describe_early_trims,
     describe_effect,
-    describe_in_place,
+    describe_late_keys,
     eviction_lines,
     preview_fields,
-    warn_in_place,
     warning_lines,
 )
-from zkv.cli.common.options import (
-    CONTEXT,
-    EXIT_CONDITION,
-    Command,
-    CommandFailure,
-    UserPath,
-    confirm_or_exit,
-    describe_key_count,
-    yes_option,
-)
+from zkv.cli.common.options import CONTEXT, EXIT_CONDITION, Command, CommandFailure, UserPath, yes_option
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import describe_tally, report_on_failure
 from zkv.core.dates import is_notable
 from zkv.core.key_names import name_of
 from zkv.dump.tally import WriteTally
 from zkv.errors import AccessDenied, ManagerUnreachable, OutOfMemory, Unavailable, UsageError, ZkvError
-from zkv.text.dates import SEE_TROUBLESHOOTING, describe_loaded_offset, describe_offset
+from zkv.text.dates import describe_loaded_offset
 from zkv.text.key_lines import Key, is_quoted, parse_key
 from zkv.text.render import as_json, byte_count, counted
 
@@ -68,14 +60,14 @@ if TYPE_CHECKING:
     epilog="""\
 The whole file is verified first, and nothing is loaded from a damaged or truncated one. Input from a pipe is
 spooled to a temporary file for this. Keys and values are also checked against the cluster's size limits, quotas and
-memory limit before the first write. Each key is replaced whole or stays as it was, even if the load fails. The
-exception is a collection that fits into memory once but not twice: the command prints a warning and deletes it first.
+memory limit before the first write. Each key is replaced whole or stays as it was, even if the load fails. A node
+therefore needs room for both the old and the new version of a collection.
 
 Keys in the dump overwrite existing keys; other keys are kept. A queue or stream is one key, so loading it deletes its
 newer jobs or entries. The consumer groups of a stream return to their state in the dump, and deliver again the entries
 that they have handled since. The command counts the keys that it creates and overwrites, and names such queues and
-streams. On a terminal, it first asks for confirmation if the cluster is not empty. The load is recorded in the
-cluster's event log.
+streams. Before it overwrites a key, it asks for confirmation, or needs --yes if it cannot ask. The load is recorded
+in the cluster's event log.
 
 Expiry times are preserved, so keys that have expired since the dump are skipped.
 
@@ -145,7 +137,7 @@ def load(
     json_: bool,
 ) -> None:
     """Load the keys from FILE, or from standard input (-)."""
-    from zkv.dump.loading import InPlace, count
+    from zkv.dump.loading import count
     from zkv.dump.room import Evictions
 
     import_now(FOR_TRANSFERS)  # verifying a large file may take long
@@ -173,6 +165,8 @@ def load(
                 preview = compare(to)
                 done = preview.outcome
                 warning = _lack_of_room(dump, selection, to, timeout, if_absent=if_absent)
+                for loss in _early_trims(dump, selection, to, timeout):
+                    echo(f"Warning: {loss}", err=True)
             except (ZkvError, CommandFailure) as error:  # a dry run needs no cluster
                 obstacle = "none can be reached" if isinstance(error, ManagerUnreachable) else str(error)
                 with _key_bar("counted", json_) as show:
@@ -183,26 +177,25 @@ def load(
             preview = compare(to)
             room = stack.enter_context(_room_check(dump, selection, to, timeout))
             room.require(if_absent=if_absent)
-            if not (if_absent or yes or json_):
-                _confirm(to, preview, room.in_place)
-            in_place = InPlace(room, warn_in_place)
+            _confirm(to, preview, _early_trims(dump, selection, to, timeout), yes=yes, json_=json_)
+            may_overwrite = not if_absent and (yes or preview.overwritten > 0)
             with _key_bar("loaded", json_) as show:
                 done = _load(
-                    dump, to, timeout, selection, if_absent=if_absent, show=show, tally=tally, in_place=in_place
+                    dump, to, timeout, selection, tally, if_absent=if_absent, may_overwrite=may_overwrite, show=show
                 )
             evictions = room.evictions()
         seconds = time.monotonic() - started_s
+        late = max(0, done.kept - preview.outcome.kept) if preview else 0
         if selection.is_partial and done.left_out == contents.keys:
             warning = f"the selection matches nothing: {_describe_contents(dump, selection)}"
-        elif preview and contents.has_collections and done.kept > preview.outcome.kept:
-            late = done.kept - preview.outcome.kept
+        elif late and if_absent and contents.has_collections:
             warning = (
                 f"programs created {counted(late, 'key')} during the load, so the items that the dump may have in "
                 "them were not restored: to get those, load the dump into an unused namespace with --into NAME"
             )
         if warning and not json_:
             echo(f"Warning: {warning}", err=True)
-        shortfall = None if dry_run else _shortfall(selection, done, evictions)
+        shortfall = None if dry_run else _shortfall(selection, done, evictions, late=0 if if_absent else late)
         if json_:
             fields = {"file": file, "dry_run": dry_run, **done._asdict(), **preview_fields(preview), "warning": warning}
             fields |= {"bytes": contents.bytes, "seconds": round(seconds, 3), "in_file": dump_fields(contents)}
@@ -358,8 +351,6 @@ def _preview(
     now = _read_now(manager, timeout_s, dump.contents)
     if is_notable(now.offset_s):
         echo(f"Warning: {describe_loaded_offset(now.offset_s)}", err=True)
-    if dump.contents.has_streams:
-        _warn_of_stream_ages(now)
     with Client(manager, timeout_s=timeout_s) as kv, _key_bar("compared", quiet) as show:
         selection = selection._replace(in_use=ephemeral_keys(kv))
         return preview(kv, dump.rewind(), dump.contents, selection, now.origin_ms, if_absent=if_absent, show=show)
@@ -379,7 +370,7 @@ def _room_check(dump: _Dump, selection: Selection, manager: str, timeout_s: floa
 
 
 def _lack_of_room(dump: _Dump, selection: Selection, manager: str, timeout_s: float, *, if_absent: bool) -> str | None:
-    """Return the warning of a dry run whose load would be refused or would replace keys in place, or None."""
+    """Return the warning of a dry run whose load would be refused, or None."""
     try:
         with _room_check(dump, selection, manager, timeout_s) as room:
             room.require(if_absent=if_absent)
@@ -387,11 +378,13 @@ def _lack_of_room(dump: _Dump, selection: Selection, manager: str, timeout_s: fl
         return f"the load would be refused, because {error}"
     except ZkvError as error:
         return f"the room for the load was not checked: {error}"
-    return "; ".join(map(describe_in_place, room.in_place)) or None
+    return None
 
 
-def _shortfall(selection: Selection, done: Loaded, evictions: Evictions) -> str | None:
-    """Say what was asked for and is not back, or return None."""
+def _shortfall(selection: Selection, done: Loaded, evictions: Evictions, *, late: int) -> str | None:
+    """Say what was asked for and is not back, or return None. `late` keys were created during the load and spared."""
+    if late:
+        return describe_late_keys(late)
     skipped = done.expired + done.coordination
     if selection.keys and skipped:
         return f"it has skipped {counted(skipped, 'key')} of those that you named"
@@ -400,23 +393,35 @@ def _shortfall(selection: Selection, done: Loaded, evictions: Evictions) -> str 
     return None
 
 
-def _confirm(manager: str, preview: Preview, in_place: Sequence[str | bytes]) -> None:
-    """On a terminal, ask whether to load into a cluster that is in use, and exit if the user declines."""
-    if not sys.stdin.isatty() or not preview.outcome.keys:
-        return
-    held = describe_key_count(manager)
-    if held or preview.rewound:
-        for line in warning_lines(preview):
-            echo(line)
-        for key in in_place:
-            echo(f"Warning: {describe_in_place(key)}")
-        what = f"{counted(preview.outcome.keys, 'key')} into the cluster at {manager}, which holds {held or 'no keys'}"
-        effect = f"{preview.created} would be created and {preview.overwritten} overwritten"
-        confirm_or_exit(f"Load {what}? Of these, {effect}.", yes=False)
+def _confirm(manager: str, preview: Preview, losses: Sequence[str], *, yes: bool, json_: bool) -> None:
+    """Ask whether to overwrite keys, and exit if the user declines. Raises UsageError if nobody can be asked."""
+    if preview.overwritten and not yes:
+        effect = f"{counted(preview.outcome.keys, 'key')} would be loaded, {describe_effect(preview)}"
+        echo("\n".join([effect, *warning_lines(preview)]), err=json_)
+    confirm_load("load", manager, preview.overwritten, losses, yes=yes, json_=json_)
+
+
+def _early_trims(dump: _Dump, selection: Selection, manager: str, timeout_s: float) -> list[str]:
+    """Return a warning if the selected streams would lose entries early in this cluster."""
+    from zkv.dump.loading import writes_of
+
+    if not dump.contents.has_streams:
+        return []
+    now = _read_now(manager, timeout_s, dump.contents)
+    writes = writes_of(dump.rewind(), dump.contents, selection, lambda: now.origin_ms)
+    return describe_early_trims(writes, (now.cluster_ms - now.origin_ms) / 1000)
 
 
 def _load(
-    dump: _Dump, manager: str, timeout_s: float, selection: Selection, *, if_absent: bool, **options: Any
+    dump: _Dump,
+    manager: str,
+    timeout_s: float,
+    selection: Selection,
+    tally: WriteTally,
+    *,
+    if_absent: bool,
+    may_overwrite: bool,
+    show: Callable[[int, int], None],
 ) -> Loaded:
     from zkv.client import Client
     from zkv.dump.fencing import raise_epochs
@@ -446,10 +451,19 @@ def _load(
     namespace = selection.namespace if selection.into is None else selection.into
     with (
         Client(manager, timeout_s=timeout_s) as kv,
-        leaving_event(manager, timeout_s, options["tally"], "load", namespace, *parts),
+        leaving_event(manager, timeout_s, tally, "load", namespace, *parts),
     ):
         selection = selection._replace(in_use=ephemeral_keys(kv))
-        return load_from(kv, dump.rewind(), contents, clock.now_ms, selection=selection, if_absent=if_absent, **options)
+        return load_from(
+            kv,
+            dump.rewind(),
+            contents,
+            clock.now_ms,
+            selection=selection,
+            if_absent=not may_overwrite,
+            show=show,
+            tally=tally,
+        )
 
 
 class _Now(NamedTuple):
@@ -474,15 +488,6 @@ def _read_now(manager: str, timeout_s: float, contents: DumpSummary) -> _Now:
         why = "check `zkv status`"
         raise Unavailable(f"the manager at {manager} has not learned the cluster time in {timeout_s:g} s: {why}")
     return _Now(now.cluster_ms, origin_time(contents.head, now, cluster), now.offset_s)
-
-
-def _warn_of_stream_ages(now: _Now) -> None:
-    """Warn if the ids of the dump's streams stand for other dates in this cluster."""
-    offset_s = (now.cluster_ms - now.origin_ms) / 1000
-    if is_notable(offset_s):
-        offset = describe_offset(offset_s, "the time of the dumped cluster")
-        effect = f"streams with max_age_s remove the loaded entries that much {'earlier' if offset_s > 0 else 'later'}"
-        echo(f"Warning: {offset}, so {effect}: {SEE_TROUBLESHOOTING}", err=True)
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from zkv._release import FOR_TRANSFERS, import_now
-from zkv.cli.common.options import resolve_location, resolve_manager
+from zkv.cli.common.options import confirm_loss, resolve_location, resolve_manager
 from zkv.cli.common.output import echo
 from zkv.core.dates import TimeAndDate, is_notable
 from zkv.core.locations import checked_namespace
@@ -50,6 +51,12 @@ def resolve_managers_for(named: str | None, namespace: str | None, *, changes_ke
         if location.namespace == namespace:
             return location.managers
     return resolve_manager(named, changes_keys=changes_keys)
+
+
+def confirm_replacement(file: str, *, yes: bool, json_: bool) -> None:
+    """Ask before a file that is not empty is replaced. Raises as `confirm_loss`."""
+    if os.path.isfile(file) and os.path.getsize(file):
+        confirm_loss(f"replace the existing file {file}", yes=yes, json_=json_)
 
 
 def manager_link(manager: str, timeout_s: float) -> AdminLink:

@@ -1,18 +1,24 @@
-"""Describe what a load would do or has done."""
+"""Describe what a load would do or has done, and ask before it destroys data."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
+from zkv.cli.common.options import confirm_loss
 from zkv.cli.common.output import echo
+from zkv.core.dates import TOLERATED_OFFSET_S
 from zkv.core.key_names import name_of
 from zkv.core.protocol.collections import KIND_NAMES, QUEUE, STREAM
+from zkv.text.dates import SEE_TROUBLESHOOTING, describe_offset
 from zkv.text.render import counted
 from zkv.text.tuple_keys import key_to_json
 
 if TYPE_CHECKING:
     from zkv.core.namespaces import Key
+    from zkv.dump.load_batches import LoadBatch
     from zkv.dump.preview import KeptCollection, Preview, Rewound
+    from zkv.dump.rebuilding import Copy
     from zkv.dump.room import Evictions
 
 
@@ -31,17 +37,35 @@ def warning_lines(preview: Preview, *, is_done: bool = False) -> list[str]:
     return [f"Warning: {line}" for line in lines]
 
 
-def describe_in_place(key: Key, be: str = "would be") -> str:
-    """Return the warning for a key that is deleted before its replacement is written."""
-    return (
-        f"{name_of(key).describe()} {be} replaced in place, because its node has no room for a second copy: "
-        "it is missing until it has been written, and stays missing if the command stops before that"
-    )
+def describe_early_trims(writes: Iterable[LoadBatch | Copy], offset_s: float) -> list[str]:
+    """Return a warning if streams would lose entries early, because cluster time is `offset_s` ahead of their ids."""
+    from zkv.client.streams.copies import Bounds
+    from zkv.dump.rebuilding import Copy
+
+    if offset_s <= TOLERATED_OFFSET_S:
+        return []
+    streams = (each for each in writes if isinstance(each, Copy) and each.kind == STREAM)
+    keys = [stream.key for stream in streams if (Bounds.of(next(stream.items())) or Bounds()).max_age_ms]
+    if not keys:
+        return []
+    offset = describe_offset(offset_s, "the time of the source")
+    which = f"{counted(len(keys), 'stream')} with max_age_s, such as {name_of(keys[0]).describe()},"
+    return [f"{offset}, so the entries of {which} would be removed that much earlier: {SEE_TROUBLESHOOTING}"]
 
 
-def warn_in_place(key: Key) -> None:
-    """Say on standard error that a key is about to be deleted, so that even a killed command has named it."""
-    echo(f"Warning: {describe_in_place(key, 'is being')}", err=True)
+def confirm_load(verb: str, place: str, overwritten: int, losses: Sequence[str], *, yes: bool, json_: bool) -> None:
+    """Ask before a load or an import overwrites keys, or causes other `losses`. Raises as `confirm_loss`."""
+    for loss in losses:
+        echo(f"Warning: {loss}", err=True)
+    if overwritten:
+        confirm_loss(f"overwrite {counted(overwritten, 'key')} of the cluster at {place}", yes=yes, json_=json_)
+    elif losses:
+        confirm_loss(f"{verb} the keys nevertheless", yes=yes, json_=json_)
+
+
+def describe_late_keys(count: int) -> str:
+    """Say that keys were spared, because they did not exist when the command looked for keys to overwrite."""
+    return f"programs have created {counted(count, 'key')} meanwhile, which only a command with --yes overwrites"
 
 
 def eviction_lines(evictions: Evictions) -> list[str]:

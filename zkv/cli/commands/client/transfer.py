@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import cache, partial
+from functools import partial
 from itertools import chain
 from typing import Any, Final
 
@@ -15,7 +15,7 @@ import click
 
 from zkv._release import FOR_TRANSFERS, import_now
 from zkv.cli.common.client_context import ClientContext, decode_argument, operation, ttl_option, tuple_option
-from zkv.cli.common.options import EXIT_CONDITION, UserPath
+from zkv.cli.common.options import EXIT_CONDITION, UserPath, yes_option
 from zkv.cli.common.output import echo
 from zkv.cli.common.progress_line import counter
 from zkv.errors import Unavailable, UsageError, ZkvError
@@ -23,7 +23,6 @@ from zkv.text.render import as_json, counted
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from zkv.core.dates import TimeAndDate
     from zkv.core.settings import ClusterSettings
     from zkv.transfer.records import ReadOptions, Record
 
@@ -35,8 +34,9 @@ STDIO: Final = "-"
   zkv export --prefix user: | jq .value          write to standard output
   zkv export --namespace shop | zkv import - --namespace staging
 
-FILE is replaced only when the export is complete, and has mode 0600. An export is not a snapshot: a key that
-changes meanwhile appears in its old or its new state. A large collection takes several lines.
+The export shows all keys at one moment, and needs temporary disk space in TMPDIR. A large collection takes several
+lines. If FILE exists, the command asks for confirmation, or needs --yes if it cannot ask. FILE is replaced only when
+the export is complete, and has mode 0600.
 With the secret of a user, only one namespace is exported; by default, these are the keys without a namespace.
 """)
 @click.argument("file", default=STDIO, type=UserPath(allow_dash=True))
@@ -44,14 +44,16 @@ With the secret of a user, only one namespace is exported; by default, these are
     "--prefix", default="", metavar="PREFIX", help="Export only the keys and partitions that start with PREFIX."
 )
 @tuple_option
-def export(ctx: click.Context, /, file: str, prefix: str, **options: Any) -> None:
+@yes_option
+def export(ctx: click.Context, /, file: str, prefix: str, yes: bool, **options: Any) -> None:
     """Write keys, values and TTLs to FILE as JSON Lines.
 
     Without FILE, write to standard output. `zkv import` reads the lines back without loss.
     """
+    from zkv.cli.common.dump_context import confirm_replacement, manager_link, read_time_for_saving
     from zkv.cli.common.partial_work import Report, print_result, report_on_failure
     from zkv.dump.atomic_file import AtomicFile
-    from zkv.transfer.exporting import scan_records
+    from zkv.transfer.exporting import snapshot_records
     from zkv.transfer.jsonl import format_line
     from zkv.transfer.records import starts_key
 
@@ -71,8 +73,12 @@ def export(ctx: click.Context, /, file: str, prefix: str, **options: Any) -> Non
     with ExitStack() as stack:
         stack.enter_context(report_on_failure(report, json=context.json and bool(target), about=[{"file": file}]))
         sink = stack.enter_context(target) if target else sys.stdout.buffer
+        if target:
+            confirm_replacement(file, yes=yes, json_=context.json)
+        with manager_link(context.location.managers, context.timeout_s) as link:
+            now = read_time_for_saving(link, context.timeout_s)
         with context.open() as kv, counter("{:,} keys exported", of_output=not target) as show:
-            for record in scan_records(kv, start, _warn_of_change, _date_converter(context)):
+            for record in snapshot_records(kv, start, now):
                 sink.write(format_line(record))
                 keys = keys + starts_key(record)
                 show(keys)
@@ -84,23 +90,6 @@ def export(ctx: click.Context, /, file: str, prefix: str, **options: Any) -> Non
         text += f" to {file}"
     summary = as_json({"file": file, "ok": True, "keys": keys}) if context.json else text
     (print_result if target else partial(echo, err=True))(summary)
-
-
-def _date_converter(context: ClientContext) -> Callable[[int], int]:
-    """Return a function that converts cluster time to a date. Its first call asks the manager."""
-    from zkv.cli.common.dump_context import manager_link, read_time_for_saving
-
-    @cache
-    def reading() -> TimeAndDate:
-        with manager_link(context.location.managers, context.timeout_s) as link:
-            return read_time_for_saving(link, context.timeout_s)
-
-    return lambda cluster_ms: reading().to_date(cluster_ms)
-
-
-def _warn_of_change(name: str) -> None:
-    advice = "items may be missing or repeated; `zkv admin dump` takes a snapshot"
-    echo(f"the collection {name} changed while it was exported: {advice}", err=True)
 
 
 def _delimiter(_: click.Context, __: click.Parameter, value: str | None) -> str | None:
@@ -118,10 +107,11 @@ def _delimiter(_: click.Context, __: click.Parameter, value: str | None) -> str 
   zkv import products.csv --key-column sku --as-dict --key-prefix product:
   zkv import redis://localhost:6379/0            copy a Redis database; needs zkv[redis]
 
-The whole source is checked before the first write, which needs temporary disk space in TMPDIR. Existing keys are
-overwritten, and entries that have expired are skipped. An import that stops early reports how many keys it wrote,
-and can be repeated. From Redis, the command copies strings, hashes, lists, sets, sorted sets, and streams with
-their consumer groups. A Redis password can be given in the URL or in REDISCLI_AUTH.
+The whole source is checked before the first write, which needs temporary disk space in TMPDIR. Before it overwrites
+keys, the command asks for confirmation, or needs --yes if it cannot ask. Entries that have expired are skipped. An
+import that stops early reports how many keys it wrote, and can be repeated. From Redis, the command copies strings,
+hashes, lists, sets, sorted sets, and streams with their consumer groups. A Redis password can be given in the URL or
+in REDISCLI_AUTH.
 
 The exit status is 5 if keys of Redis cannot be copied, even in a dry run, or if imported keys have been evicted.
 """)
@@ -170,15 +160,16 @@ The exit status is 5 if keys of Redis cannot be copied, even in a dry run, or if
 @click.option("--match", metavar="PATTERN", help="Redis: copy only the keys that match, such as 'user:*'.")
 @click.option("--binary", is_flag=True, help="Redis: store all keys and values as bytes, even if they are UTF-8.")
 @click.option("--keep-sets", is_flag=True, help="Redis: store sets as sets, not as sorted sets with the score 0.")
-def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, **options: Any) -> None:
+@yes_option
+def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, yes: bool, **options: Any) -> None:
     """Store the keys of a JSON or CSV file, or of Redis.
 
     SOURCE is a file, - for standard input, or a redis:// URL. A file may be compressed with gzip, bzip2 or xz.
     """
-    from zkv.cli.common.load_text import eviction_lines, warn_in_place
+    from zkv.cli.common.load_text import confirm_load, describe_early_trims, describe_late_keys, eviction_lines
     from zkv.cli.common.partial_work import describe_tally, report_on_failure
-    from zkv.dump.loading import ClusterTime, InPlace, write_batches
-    from zkv.dump.room import RoomCheck
+    from zkv.dump.loading import ClusterTime, write_batches
+    from zkv.dump.room import Existing, RoomCheck
     from zkv.dump.scratch import temporary_database
     from zkv.dump.selection import is_coordination_entry
     from zkv.dump.tally import WriteTally
@@ -211,7 +202,7 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
             source = redis.name
             fields["skipped"] = redis.skipped
         fields["source"] = source
-        settings, date_ms = (None, time.time_ns() // 10**6) if dry_run else _ask_manager(context)
+        settings, date_ms, offset_s = (None, time.time_ns() // 10**6, 0) if dry_run else _ask_manager(context)
         now_ms = ClusterTime(date_ms).now_ms
         namespace = context.named_namespace if dry_run else context.location.namespace
         if is_url:
@@ -223,6 +214,7 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
         staging = ImportStaging(database, settings, now_ms, duplicates)
         adjust = _adjuster(namespace, options)
         locks = 0
+        late = 0
         with counter("{:,} entries checked") as show:
             for number, record in enumerate(records, 1):
                 adjusted = adjust(record)
@@ -251,21 +243,30 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
                     kv, lambda: chain(staging.batches(), staging.collections()), staging.namespaces, now_ms
                 )
                 room.require(if_absent=if_absent)
+                existing = Existing() if if_absent or yes else room.count_existing()
+                losses = describe_early_trims(staging.collections(), offset_s)
+                if is_url:
+                    losses += redis.losses()
+                confirm_load("import", context.manager, existing.overwritten, losses, yes=yes, json_=context.json)
+                may_overwrite = not if_absent and (yes or existing.overwritten > 0)
                 keys, expired, kept, *_ = write_batches(
                     kv,
                     staging.batches(),
                     now_ms,
-                    if_absent=if_absent,
+                    if_absent=not may_overwrite,
                     show=show,
                     tally=tally,
                     collections=staging.collections(),
-                    in_place=InPlace(room, warn_in_place),
                     jobs=LoadedJobs(database, now_ms),
                 )
                 evictions = room.evictions()
             fields |= evictions._asdict()
             notes += eviction_lines(evictions)
-        lacking = (fields.get("missing") or 0) + (redis.left_out if is_url else 0)
+            if not (if_absent or may_overwrite):
+                late = max(0, kept - existing.spared)
+        if late:
+            notes.append(describe_late_keys(late))
+        lacking = late + (fields.get("missing") or 0) + (redis.left_out if is_url else 0)
         if lacking:
             notes.append(f"the import is incomplete: it lacks {counted(lacking, 'key')} of the source")
         fields |= {"ok": not lacking, "keys": keys, "expired": expired, "kept": kept, "duplicates": staging.repeated}
@@ -300,8 +301,11 @@ def _check_options(reading: ReadOptions, is_url: bool, options: dict[str, Any]) 
         raise click.UsageError("--as-dict and --value-column cannot be used together")
 
 
-def _ask_manager(context: ClientContext) -> tuple[ClusterSettings, int]:
-    """Return the cluster's settings and the date. A newly started manager must first learn the time from the nodes."""
+def _ask_manager(context: ClientContext) -> tuple[ClusterSettings, int, int]:
+    """Return the cluster's settings, the date, and by how many seconds cluster time is ahead of the date.
+
+    A newly started manager must first learn the time from the nodes.
+    """
     from zkv.cli.common.dump_context import read_time
     from zkv.core.dates import is_notable
     from zkv.runtime.client.admin_link import AdminLink
@@ -314,7 +318,7 @@ def _ask_manager(context: ClientContext) -> tuple[ClusterSettings, int]:
         raise Unavailable(f"the manager has not learned the cluster time in {context.timeout_s:g} s")
     if is_notable(now.offset_s):
         echo(f"Warning: {describe_loaded_offset(now.offset_s)}", err=True)
-    return settings, now.to_date(now.cluster_ms)
+    return settings, now.to_date(now.cluster_ms), now.offset_s
 
 
 def _read_file(stack: ExitStack, name: str, options: ReadOptions, notes: list[str]) -> Iterator[Record]:
