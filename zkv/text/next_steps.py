@@ -18,6 +18,7 @@ _DISK_STEPS: Final = {
         "or add a node on another disk"
     ),
     "paused": "free disk space on {names}",
+    "hung": "check the disk of {names}, or move the data away with `zkv admin drain NAME`",
     "failed": "repair the disk of {names} or free space on it, or move the data away with `zkv admin drain NAME`",
     "rewriting": "wait until the WAL of {names} has been rewritten",
 }
@@ -66,7 +67,7 @@ def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
     elif health == "forming":
         missing = status["expected_nodes"] - len(status["nodes"])
         start = f"start {counted(missing, 'more node')}" if missing > 0 else "start the nodes that have not joined"
-        yield f"{start} (`zkv node --name NAME`); the log of a running node says why it has not joined"
+        yield f"{start} (`zkv node --name NAME --data-dir DIR`); the log of a running node says why it has not joined"
     elif status["lost_shards"]:
         yield from _lost_shard_steps(status)
     if not status["recovery"]:  # until then, the manager neither knows the state of the nodes nor repairs anything

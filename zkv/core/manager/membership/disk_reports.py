@@ -11,7 +11,7 @@ from collections.abc import Set as AbstractSet
 from math import inf
 from typing import Final, NamedTuple
 
-from zkv.core.disk_room import FAILED, FULL, NOT_DURABLE, PAUSED, REWRITING
+from zkv.core.disk_room import FAILED, FULL, HUNG, NOT_DURABLE, PAUSED, REWRITING, WAITING
 from zkv.core.manager.event_log import EventLog
 from zkv.core.manager.membership.roster import Roster
 from zkv.core.shardmap import UP, Member, ShardMap
@@ -19,6 +19,7 @@ from zkv.core.shardmap import UP, Member, ShardMap
 TROUBLES: Final = {
     FULL: "its disk is nearly full, so it refuses writes; free some disk space",
     PAUSED: "its disk has no space left, so its shards accept no writes or deletes; free some disk space",
+    HUNG: "its disk does not answer, so writes to its shards wait; check the disk",
     FAILED: "it cannot write its WAL, so its data is in memory only; see its log file for the cause",
     REWRITING: "it is rewriting its WAL from memory; its data is not durable until that is done",
 }
@@ -68,7 +69,7 @@ class DiskReports:
 
     def record(self, member: Member, trouble: str, logged_version: int) -> None:
         """Record a report, and log an event if it differs from the previous one. An empty string means no problem."""
-        if trouble != PAUSED:
+        if trouble not in WAITING:
             self._logged[member.boot] = logged_version
         if trouble == self._troubles.get(member.boot, ""):
             return
@@ -95,10 +96,10 @@ class DiskReports:
             self._settles_ms = min(self._settles_ms, roster.awake_ms + SETTLE_MS)
         if len(self._logged) > len(members):
             self._logged = {boot: version for boot, version in self._logged.items() if boot in members}
-        logged = {boot: self._logged.get(boot, 0) for boot, trouble in self._troubles.items() if trouble == PAUSED}
+        logged = {boot: self._logged.get(boot, 0) for boot, trouble in self._troubles.items() if trouble in WAITING}
         if not (troubles or self._short):
             return HEALTHY._replace(last_logged=logged)
-        paused = {boot for boot, trouble in troubles.items() if trouble == PAUSED}
+        paused = {boot for boot, trouble in troubles.items() if trouble in WAITING}
         logging = {boot for boot, member in members.items() if member.disk and troubles.get(boot) not in NOT_DURABLE}
         # A replica on a full disk may be the next to pause, and could then not even take over the reads.
         settled = paused & logging & self._short

@@ -21,6 +21,7 @@ from zkv.core.manager.state.election import HEAD
 from zkv.core.manager.state.pages import FORMAT, DamagedState, Pages, StatePages
 from zkv.errors import SettingError, UsageError
 from zkv.migrations import manager_format4
+from zkv.runtime.files.directories import make_directory
 from zkv.runtime.files.lock import LocksUnsupported, check_record_locks
 from zkv.runtime.files.reserve import KEPT_FILES, UNIT_BYTES, Reserve, is_short_of_space, release_kept_space
 from zkv.runtime.manager.stores.interface import StoreUnavailable
@@ -57,7 +58,7 @@ class Sqlite:
         self._reserve = None if directory is None else Reserve(Path(directory))
         try:
             if directory is not None:
-                Path(directory).mkdir(parents=True, exist_ok=True)
+                make_directory(Path(directory))
                 release_kept_space(Path(directory))
             self._db = sqlite3.connect(self._path, isolation_level=None, timeout=0.0)
         except (OSError, sqlite3.Error) as error:
