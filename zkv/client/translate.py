@@ -254,7 +254,8 @@ def out_of_memory(details: Any, source: int, shard_map: ShardMap) -> OutOfMemory
     return OutOfMemory(
         (
             f"{shard_map.name_of(source)} has no room for this write: its entries use {used:,} of {limit:,} bytes; "
-            "delete keys, raise the limit with `zkv admin set --memory-limit`, or add a node if `zkv status` advises it"
+            "delete keys, raise the limit with `zkv admin set --memory-limit` (and that of the node's container), or "
+            "add a node if `zkv status` advises it"
         ),
         used_bytes=used,
         limit_bytes=limit,
