@@ -79,6 +79,6 @@ def replayed(path):
     return node.state.storage.store.tables
 
 
-def command(which, path):
-    result = CliRunner().invoke(which, [str(path), "--json"], catch_exceptions=False)
+def command(which, path, *options):
+    result = CliRunner().invoke(which, [str(path), "--json", *options], catch_exceptions=False)
     return result.exit_code, json.loads(result.stdout or "null")

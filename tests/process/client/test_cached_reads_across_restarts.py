@@ -69,6 +69,7 @@ def test_reader_sees_the_values_of_a_restored_file_backup(port: int, reader: Cli
         write(cluster, present="saved")
         shutil.copytree(tmp_path / "data", tmp_path / "copy")
         cache_old_value(cluster, reader)
+    succeed("admin", "recover", "--yes", str(tmp_path / "copy"))  # it was copied from a running cluster
     with start(port, data_dir=tmp_path / "copy", restore=True) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         assert kv.get("present") == "saved"
         assert reader.get("present") == "saved"

@@ -6,14 +6,15 @@ import json
 import os
 import shutil
 import signal
+import socket
 import time
 
 import pytest
 from click.testing import CliRunner
 
-from tests.process.support import BRIEFLY_STEADY, eventually, succeed
+from tests.process.support import BRIEFLY_STEADY, eventually, run, succeed
 from tests.support.wording import check_wording
-from zkv import LocalCluster
+from zkv import LaunchError, LocalCluster
 from zkv.cli.commands.datadir import recover, verify
 from zkv.runtime.wal import node_directory
 from zkv.runtime.wal.segments import read_extent
@@ -21,14 +22,14 @@ from zkv.runtime.wal.segments import read_extent
 DATA = {f"key{number}": number for number in range(200)}
 
 
-def command(which, path):
-    result = CliRunner().invoke(which, [str(path), "--json"], catch_exceptions=False)
+def command(which, path, *options):
+    result = CliRunner().invoke(which, [str(path), "--json", *options], catch_exceptions=False)
     return result.exit_code, json.loads(result.stdout)
 
 
 @pytest.fixture(scope="module")
 def backup(tmp_path_factory):
-    """Create a dump, and a hot copy whose two nodes were copied 1,000 writes apart and before their extent files."""
+    """Create a dump, the stopped cluster `live`, and a hot copy whose two nodes were copied 1,000 writes apart."""
     top = tmp_path_factory.mktemp("backup")
     with LocalCluster(2, 2, shards=8, data_dir=top / "live", **BRIEFLY_STEADY) as cluster, cluster.client() as kv:
         kv.mput(DATA)
@@ -46,6 +47,11 @@ def backup(tmp_path_factory):
 
 @pytest.fixture
 def copy(backup, tmp_path):
+    return shutil.copytree(backup / "live", tmp_path / "data")
+
+
+@pytest.fixture
+def hot_copy(backup, tmp_path):
     return shutil.copytree(backup / "data", tmp_path / "data")
 
 
@@ -61,25 +67,57 @@ def delete_while_running(cluster, node):
     cluster.resume(node.name)
 
 
-def test_hot_copy_with_torn_manager_state_is_restored(copy) -> None:
-    for file in copy.glob("manager/manager.sqlite*"):
+def test_hot_copy_with_torn_manager_state_is_restored_once_it_is_accepted(hot_copy) -> None:
+    for file in hot_copy.glob("manager/manager.sqlite*"):
         os.truncate(file, file.stat().st_size // 2)
-    status, result = command(verify, copy.parent)
-    assert (status, result["kind"], result["complete"], result["keys"]) == (0, "cluster", True, 1200)
-    assert command(recover, copy)[0] == 0
-    with LocalCluster(data_dir=copy) as cluster, cluster.client() as kv:
-        assert kv.mget(list(DATA)) == list(DATA.values())
+    status, result = command(verify, hot_copy.parent)
+    assert (status, result["kind"], result["complete"], result["keys"]) == (1, "cluster", False, 1200)
+    assert CliRunner().invoke(recover, [str(hot_copy)]).exit_code == 2
+    with pytest.raises(LaunchError, match="zkv admin recover"):
+        LocalCluster(data_dir=hot_copy, restore=True)
+    assert command(recover, hot_copy, "--yes")[0] == 0
+    with LocalCluster(data_dir=hot_copy) as cluster, cluster.client() as kv:
+        assert kv.mget([*DATA, "later999"]) == [*DATA.values(), 999]
 
 
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
-def test_recovered_node_with_a_gap_loses_to_a_complete_node_that_is_behind(copy) -> None:
-    corrupt(copy / "server2", b"key17")
-    status, result = command(verify, copy)
-    assert (status, result["complete"], result["keys"]) == (1, True, 200)
-    assert command(recover, copy)[0] == 0
-    with LocalCluster(data_dir=copy) as cluster, cluster.client() as kv:
+def test_recovered_node_with_a_gap_loses_to_a_complete_node_that_is_behind(hot_copy) -> None:
+    corrupt(hot_copy / "server2", b"key17")
+    status, result = command(recover, hot_copy, "--yes")
+    assert (status, result["complete"], result["keys"]) == (0, True, 200)
+    with LocalCluster(data_dir=hot_copy) as cluster, cluster.client() as kv:
         assert kv.mget(list(DATA)) == list(DATA.values())
-        eventually(lambda: not node_directory.inspect(copy / "server2").is_incomplete, "the node is complete again")
+        eventually(lambda: not node_directory.inspect(hot_copy / "server2").is_incomplete, "the node is complete again")
+
+
+def cut_at_a_page(node):
+    file = max(node.glob("*.wal"))
+    os.truncate(file, (file.stat().st_size - 1) // 4096 * 4096)
+
+
+FLAWS = {
+    "truncated": cut_at_a_page,
+    "no extent": lambda node: (node / "extent").unlink(),
+    "running": lambda node: (node / "extent").write_bytes(read_extent(node)._replace(is_closed=False).packed()),
+}
+
+
+@pytest.mark.parametrize("flaw", FLAWS)
+def test_copy_with_one_flawed_node_is_refused_and_left_unchanged(copy, flaw) -> None:
+    node = copy / "server2"
+    FLAWS[flaw](node)
+    segments = {file: file.read_bytes() for file in node.glob("*.wal")}
+    assert command(verify, copy)[0] == 1
+    with pytest.raises(LaunchError, match="zkv admin recover"):
+        LocalCluster(data_dir=copy, restore=True)
+    assert node_directory.is_copy(copy / "server1")
+
+    (node / "lock").unlink()  # a node takes a directory without that file for a backup
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        manager = f"tcp://127.0.0.1:{silent.getsockname()[1]}"
+        refused = run("node", "--name=server2", f"--data-dir={node}", f"--manager={manager}")
+    assert (refused.returncode, "zkv admin recover" in refused.stderr) == (2, True)
+    assert {file: file.read_bytes() for file in node.glob("*.wal")} == segments
 
 
 def shorten(file):
@@ -101,7 +139,7 @@ INTERRUPTIONS = {
 
 
 @pytest.mark.parametrize("name", INTERRUPTIONS)
-def test_verify_rejects_a_hot_copy_that_was_cut_short(copy, name) -> None:
+def test_verify_rejects_a_copy_that_was_cut_short(copy, name) -> None:
     for node, is_complete in (copy / "server1", True), (copy / "server2", False):
         INTERRUPTIONS[name](node)
         status, result = command(verify, copy)
@@ -116,18 +154,12 @@ def test_verify_accepts_a_directory_without_a_wal_only_if_its_node_has_no_shards
     assert command(verify, copy)[0] == 1
 
 
-def test_verify_accepts_a_hot_copy_that_ends_within_a_write_in_progress(copy) -> None:
-    file = max(copy.glob("server2/*.wal"))
-    os.truncate(file, file.stat().st_size // 4096 * 4096)
-    assert command(verify, copy)[0] == 0
-
-
 def test_verify_lists_shards_without_a_complete_copy(copy) -> None:
     shutil.rmtree(copy / "server1")
     corrupt(copy / "server2", b"key17")
     status, result = command(verify, copy)
     assert (status, result["complete"], result["missing_shards"]) == (1, False, list(range(8)))
-    status, result = command(recover, copy)
+    status, result = command(recover, copy, "--yes")
     assert (status, result["missing_shards"], result["incomplete_shards"]) == (0, [], list(range(8)))
 
 
@@ -137,7 +169,7 @@ def test_verify_and_recover_report_a_table_of_users_that_stops_its_node(copy, co
     users.write_bytes(content)
     for check in (verify, recover):
         status, result = command(check, copy)
-        assert (status, result["complete"], result["keys"]) == (1, True, 1200)
+        assert (status, result["complete"], result["keys"]) == (1, True, 1201)
         assert [str(users) in fault for fault in result["faults"]] == [True]
     assert users.read_bytes() == content
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 import click
 
 from zkv.cli.common.dump_context import describe_namespaces, dump_fields
-from zkv.cli.common.options import CONTEXT, Command, UserPath
+from zkv.cli.common.options import CONTEXT, Command, UserPath, confirm_loss, yes_option
 from zkv.cli.common.output import echo
 from zkv.errors import UsageError
 from zkv.text.render import as_json, byte_count, counted
@@ -24,8 +24,9 @@ _json_option: Final = click.option("--json", "json_", is_flag=True, help="Print 
     context_settings=CONTEXT,
     epilog="""\
 PATH is a dump file, a run directory, a cluster's data directory or the directory of one node. The command verifies
-every checksum, and looks for missing and truncated files. For a cluster, it also checks that every shard has a
-complete replica. For a dump, it prints the date and the namespaces. It contacts no cluster.
+every checksum, and looks for missing and truncated files. A copy that was not taken after a clean stop is a fault.
+For a cluster, it also checks that every shard has a complete replica. For a dump, it prints the date and the
+namespaces. It contacts no cluster.
 
 Examples:
 
@@ -58,18 +59,22 @@ A copied directory is adopted: its nodes replace the originals, which must not r
 so that its node replays past them. Such a node serves a shard only if no node has a complete replica; keys may
 then be missing or have older values, and deleted keys may reappear. No WAL segment is deleted.
 
+The command asks before it accepts a copy that is damaged, or was taken from a running or crashed node. Such a copy
+may lack writes, and may hold only parts of transactions.
+
 Examples:
 
   zkv admin recover ~/.zkv/default
   zkv admin recover /var/lib/zkv/server1
 
 Exit status: 0 every directory can be opened and every shard has a replica; 1 otherwise; 2 a node is running on
-PATH, or PATH holds no zkv data.
+PATH, PATH holds no zkv data, or a doubtful copy needs --yes.
 """,
 )
 @click.argument("path", type=_PATH)
+@yes_option
 @_json_option
-def recover(path: Path, json_: bool) -> None:
+def recover(path: Path, yes: bool, json_: bool) -> None:
     """Make a copied or damaged data directory usable again.
 
     All readable data is kept.
@@ -88,6 +93,11 @@ def recover(path: Path, json_: bool) -> None:
     for directory in directories:  # refuse before anything is changed
         stored_format(directory)
         node_directory.check_unused(directory)
+    for directory in directories:
+        flaw = node_directory.flaw_of_copy(directory)
+        if flaw:
+            confirm_loss(f"use {path} although data may be missing ({directory.name}: {flaw})", yes=yes, json_=json_)
+            break
     actions = []
     for directory in directories:
         done = []
@@ -153,8 +163,7 @@ def _check_directory(path: Path) -> dict[str, Any]:
             "problem": files.problem,
             "copy": files.is_copy,
             "incomplete": files.is_incomplete,
-            "ends_early": files.ends_early,
-            "cut_short": bool(cut_short),
+            "cut_short": bool(doubt),
             "format": files.format,
             "segments": files.segments,
             "bytes": files.bytes,
@@ -164,11 +173,11 @@ def _check_directory(path: Path) -> dict[str, Any]:
             "stale_keys": sum(held.stale_keys.values()) if held else 0,
             "set_aside": list(map(str, files.set_aside)),
         }
-        for directory, files, held, cut_short in reports
+        for directory, files, held, doubt in reports
     ]
     faults = [node["problem"] for node in nodes if node["problem"]]
     faults += [held.stale_problem for _, _, held, _ in reports if held and held.stale_problem]
-    faults += [f"{node.path} is incomplete: {node.cut_short}" for node in reports if node.cut_short]
+    faults += [f"{node.path} is not a usable backup: {node.doubt}" for node in reports if node.doubt]
     faults += [f"{node['path']} may lack acknowledged writes" for node in nodes if node["incomplete"]]
     faults += [
         f"{node['path']} has no keys, and an earlier WAL is set aside in {node['set_aside'][-1]}"
@@ -236,8 +245,6 @@ def _describe(result: dict[str, Any]) -> list[str]:
         if node["stale_keys"]:
             stale = f"{counted(node['stale_keys'], 'key')} in stale copies of {counted(node['stale_shards'], 'shard')}"
             lines.append(f"  it also keeps {stale}")
-        if node["ends_early"] and not (node["incomplete"] or node["cut_short"]):
-            lines.append("  later writes are missing: normal for a copy of a running node, but not of a stopped one")
         lines += [f"  an earlier WAL is set aside in {aside}" for aside in node["set_aside"]]
     if "namespaces" in result:
         lines += [

@@ -51,7 +51,7 @@ def dump_cluster(
         raise UsageError(f"{directory} is not empty: choose a new directory")
     status = _wait_until_whole(link, timeout_s)
     convert_cluster(kv)  # the successor must be an exact copy, so it cannot convert anything itself
-    old = link.settings()
+    old = link.settings().unresolved()
     nodes = max(old.replicas, len(room.running_nodes(status)))
     settings = replace(old, **{"nodes": nodes, **changes})
     room.check_disk(directory, status, wal_copies)

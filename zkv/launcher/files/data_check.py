@@ -1,4 +1,4 @@
-"""Refuses a start that would serve none of the data in its data directory. This module modifies no file."""
+"""Refuses a start that would serve none of the data in its directory, or a doubtful copy. It modifies no file."""
 
 from __future__ import annotations
 
@@ -50,11 +50,16 @@ def recovery_advice(data_dir: object) -> str:
 def check_data(spec: ClusterSpec, data_dir: Path, *, had_cluster: bool) -> None:
     """Raise LaunchError unless a node can use its data, or the directory is meant for a new cluster.
 
+    Of a backup, every node's data must be usable.
+
     `had_cluster` tells whether files other than the WALs show that a cluster has stored data here.
     """
     nodes = node_directories(data_dir)
     stored = [node for node in nodes if node_directory.has_segments(node)]
     copies = [] if spec.restore else [node for node in stored if node_directory.is_copy(node)]
+    for node in stored:
+        if node not in copies:
+            _check_backup(node, data_dir)
     problems = []
     for node in (directory for directory in stored if directory not in copies):
         problem = _problem(node)
@@ -88,6 +93,14 @@ def check_data(spec: ClusterSpec, data_dir: Path, *, had_cluster: bool) -> None:
     else:
         return
     raise LaunchError(why, exit_status=2)
+
+
+def _check_backup(node: Path, data_dir: Path) -> None:
+    """Raise LaunchError if a node would start on a copy that is truncated, damaged or not from a stopped node."""
+    flaw = node_directory.flaw_of_copy(node)
+    if flaw:
+        why = f"{data_dir} is not a usable backup ({node.name}: {flaw})"
+        raise LaunchError(f"{why}: {node_directory.accept_advice(data_dir)}", exit_status=2)
 
 
 def _problem(node: Path) -> str:

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Final, NoReturn
 
 from zkv.core.node.node import Node
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import encode
 from zkv.core.protocol.wire import Malformed
+from zkv.errors import UsageError
 from zkv.runtime.clock import now_ms
 from zkv.runtime.logs.process import lifecycle
 from zkv.runtime.node.resident_memory import Reclaimer
 from zkv.runtime.parent_process import INCOMPLETE_DATA, WITHOUT_DATA
 from zkv.runtime.signals import Termination
 from zkv.runtime.transport.links import Links
+from zkv.runtime.wal.node_directory import accept_advice, doubt_about_copy
 from zkv.runtime.wal.segments import WalDamaged, segment_files
 from zkv.runtime.wal.writer import WalWriter
 
@@ -32,11 +34,17 @@ def replay_wal(
     termination: Termination | None,
     reclaimer: Reclaimer | None,
 ) -> Node:
-    """Return a core with the data of the WAL, and open a new segment for writing. A damaged WAL is moved aside.
+    """Return a core with the data of the WAL, and open a new segment for writing.
 
-    `reclaimer` releases the memory that replaced entries leave behind, as it did when they were written. Raises
-    Terminated if `termination` receives a signal meanwhile, which leaves the WAL unchanged.
+    The node's own WAL is moved aside if it is damaged, so that other replicas can replace it. `reclaimer` releases the
+    memory that replaced entries leave behind, as it did when they were written.
+
+    Raises UsageError for a copy that is damaged, or that would be served although it is doubtful. Raises Terminated if
+    `termination` receives a signal meanwhile. Both leave the WAL unchanged.
     """
+    doubt = doubt_about_copy(wal.path) if wal.previous.is_restored else ""
+    if doubt:
+        _refuse_copy(wal, doubt)
     core = new_core()
     began_ms = now_ms()
     try:
@@ -52,6 +60,8 @@ def replay_wal(
             read=wal.read_value,
         )
     except (WalDamaged, Malformed, ValueError, TypeError, LookupError) as error:
+        if not wal.previous.has_run_here:
+            _refuse_copy(wal, str(error))
         aside = wal.set_aside()
         lifecycle.error(
             (
@@ -81,6 +91,11 @@ def replay_wal(
     wal.begin(core.wal.segment_header())
     core.wal.on_segments_dropped(wal.segments.oldest())
     return core
+
+
+def _refuse_copy(wal: WalWriter, reason: str) -> NoReturn:
+    wal.close()
+    raise UsageError(f"{wal.path} is not a usable copy of a node's directory ({reason}): {accept_advice(wal.path)}")
 
 
 def _records_with_progress(

@@ -6,9 +6,11 @@ A directory may be one that no node has converted yet, so its files are found th
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -22,8 +24,11 @@ from zkv.runtime.wal.segments import (
     COPY_MARK,
     INCOMPLETE,
     UNREADABLE,
+    Extent,
     WalDamaged,
     WalReader,
+    move_aside,
+    read_extent,
     read_segment,
     read_segments,
     segment_files,
@@ -46,8 +51,6 @@ class Inspection(NamedTuple):
     """Whether the WAL is marked as lacking writes. It can be opened, but any complete replica of a shard is
     preferred.
     """
-    ends_early: bool = False
-    """Whether it is a copy that lacks writes which its original had synced when `extent` was copied."""
     format: int | None = None
     segments: int = 0
     bytes: int = 0
@@ -150,8 +153,57 @@ def adopt_copy(directory: Path) -> None:
             sync_file(lock)
 
 
+def doubt_about_copy(directory: Path) -> str:
+    """Return why a copied directory is no backup, or "" if it is one or is no copy. Raises OSError.
+
+    Only the copy of a stopped node shows where it must end. Any other may be truncated, and may be from another moment
+    than the copies of the other nodes. `recover` records that an operator accepts this.
+    """
+    extent = read_extent(directory)
+    if extent.is_closed or _lock_matches(directory, ignored="") or not has_segments(directory):
+        return ""
+    if _is_unfinished_first_start(directory):
+        return ""
+    if not extent.last:
+        return "its file `extent` is missing or invalid, so it may be truncated"
+    return "it was not copied after a clean stop, so it may lack writes or hold only parts of transactions"
+
+
+def flaw_of_copy(directory: Path) -> str:
+    """Return the damage or the doubt that an operator must accept before a copy is used, or "". Raises OSError."""
+    if _lock_matches(directory, ignored="") or not has_segments(directory):
+        return ""
+    return inspect(directory).problem or doubt_about_copy(directory)
+
+
+def _is_unfinished_first_start(directory: Path) -> bool:
+    """Return whether no node has signed the lock file, and the segments hold nothing but their headers."""
+    if _lock_matches(directory) is not None:
+        return False
+    segments = (read_segment(number, file) for number, file in stored_segments(directory).items())
+    return not any(any(islice(records, 1, None)) for records in segments)
+
+
+def accept_advice(path: Path) -> str:
+    """Return the way forward from a copy that is refused."""
+    return (
+        "use a dump or a complete copy of a stopped cluster, or accept this copy as it is with "
+        f"`zkv admin recover {shlex.quote(str(path))}`"
+    )
+
+
+def open_wal(directory: Path, *, is_original: bool) -> WalReader:
+    """Return the reader of a directory's WAL. `is_original` says that a node wrote these very files."""
+    wal = WalReader(directory, is_original=is_original, files=stored_segments(directory))
+    # A node signs its lock file only after it has written `extent`. Without that file, a lost end would go unnoticed.
+    has_lost_extent = is_original and bool(wal.files) and not wal.extent.last
+    if has_lost_extent and not wal.is_incomplete and not wal.gap:
+        wal.gap = f"{directory / 'extent'} is missing or invalid"
+    return wal
+
+
 def _open_wal(directory: Path) -> WalReader:
-    return WalReader(directory, is_original=bool(_lock_matches(directory)), files=stored_segments(directory))
+    return open_wal(directory, is_original=bool(_lock_matches(directory)))
 
 
 def _set_asides(directory: Path) -> tuple[Path, ...]:
@@ -171,7 +223,6 @@ def inspect(directory: Path) -> Inspection:
         wal = _open_wal(directory)
         found = found._replace(
             is_incomplete=wal.is_incomplete,
-            ends_early=wal.ends_early,
             segments=len(wal.sizes),
             bytes=sum(wal.sizes.values()),
             set_aside=_set_asides(directory),
@@ -248,8 +299,8 @@ def recover(directory: Path) -> list[str]:
     """Make a directory usable with all of its readable data. Return a description of each action taken.
 
     No segment is deleted or modified. A damaged WAL is marked as incomplete, so that a node reads past its gaps and
-    complete replicas on other nodes are preferred. Raises UsageError if a node is running on the directory or its
-    format is unsupported, and OSError.
+    complete replicas on other nodes are preferred. A doubtful copy becomes that of a node that has stopped where the
+    copy ends. Raises UsageError if a node is running on the directory or its format is unsupported, and OSError.
     """
     stored_format(directory)
     done = []
@@ -266,13 +317,27 @@ def recover(directory: Path) -> list[str]:
             for file in stored_segments(aside).values():
                 file.rename(directory / file.name)
             sync_path(directory)
-            done.append(f"restored the WAL that was set aside in {aside}")
-        else:
-            problem = _problem(directory)
-            if problem:
-                write_atomically(directory / INCOMPLETE, "")
-                done.append(f"{problem}; the readable records will be used")
+            _record_end(directory)
+            return [f"restored the WAL that was set aside in {aside}"]
+        problem = _problem(directory)
+        if problem:
+            write_atomically(directory / INCOMPLETE, "")
+            done.append(f"{problem}; the readable records will be used")
+        if doubt_about_copy(directory):
+            _record_end(directory)
+            done.append("accepted the data as far as it reaches")
     return done
+
+
+def _record_end(directory: Path) -> None:
+    """Write the extent of a node that has stopped after the last readable record."""
+    wal = _open_wal(directory)
+    if wal.foreign:  # they are recognized only in a WAL that is not closed
+        move_aside(directory, wal.foreign)
+    last, size = max(wal.sizes.items(), default=(0, 0))
+    for number in wal.sizes:
+        sync_path(wal.files[number])
+    write_atomically(directory / "extent", Extent(min(wal.sizes, default=0), last, size, is_closed=True).packed())
 
 
 def _problem(directory: Path) -> str:

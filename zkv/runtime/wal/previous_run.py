@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterator
 
 from zkv.runtime.files.atomic import sync_path
 from zkv.runtime.wal.directory import WalDirectory
+from zkv.runtime.wal.node_directory import open_wal
 from zkv.runtime.wal.retired_segments import RetiredSegments
-from zkv.runtime.wal.segments import COPY_MARK, Record, WalReader
+from zkv.runtime.wal.segments import COPY_MARK, Record
 
 logger = logging.getLogger("zkv.node")
 
@@ -30,7 +31,7 @@ class PreviousRun:
         """Whether this directory has data that was copied from another one, whose node may still be running."""
         self.has_run_here = signed_inode in (inode, COPY_MARK + inode)
         """Whether a node wrote these very files."""
-        self.reader = WalReader(directory.path, is_original=self.has_run_here)
+        self.reader = open_wal(directory.path, is_original=self.has_run_here)
         """The segments to replay."""
         self.is_restored = bool(self.reader.files) and not self.has_run_here and not self.is_copy
         """Whether the directory is a copy that has been adopted since its last use."""
@@ -56,11 +57,6 @@ class PreviousRun:
         """
         directory = self._directory
         found = self.reader
-        if found.ends_early:
-            logger.warning(
-                "%s is a copy that ends before its recorded extent; this is normal if it was taken during writes",
-                directory.path,
-            )
         # Later segments were never synced, or a backup was unpacked over them. They are kept if they hold anything.
         later = [file for number, file in found.files.items() if number > last and any(read(number))]
         directory.move_aside(found.foreign + later)

@@ -1,8 +1,7 @@
 """Check offline whether the node directories under a path hold a complete replica of every shard.
 
-Each node records in its file `extent` how far its WAL reaches. The copy of a stopped node must reach that far. A good
-copy of a running node may end earlier, because `extent` can be copied later than the segments. It counts as truncated
-only if it ends where the original cannot have ended: neither between two records nor at a multiple of `PAGE_BYTES`.
+Each node records in its file `extent` how far its WAL reaches. The copy of a stopped node must reach that far. The copy
+of a running or crashed node cannot be checked, and is a fault.
 """
 
 from __future__ import annotations
@@ -15,20 +14,25 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from zkv.core.manager.effects import StoredState
 from zkv.core.manager.state.pages import StatePages
 from zkv.core.placement.initial import natural_order
 from zkv.errors import UsageError, ZkvError
-from zkv.migrations.node_directories import stored_format, stored_segments
+from zkv.migrations.node_directories import stored_format
 from zkv.runtime.manager.stores.sqlite import FILE_NAME, Sqlite
 from zkv.runtime.node.users_file import read_users
-from zkv.runtime.wal.node_directory import Inspection, ReplayedData, has_segments, inspect, link_problem, replay
-from zkv.runtime.wal.segments import WalDamaged, WalReader
-
-PAGE_BYTES: Final = 4096
-"""While a write is in progress, other processes see the file end at a multiple of this size."""
+from zkv.runtime.wal.node_directory import (
+    Inspection,
+    ReplayedData,
+    doubt_about_copy,
+    has_segments,
+    inspect,
+    link_problem,
+    replay,
+)
+from zkv.runtime.wal.segments import WalDamaged, read_extent
 
 
 class NodeReport(NamedTuple):
@@ -37,13 +41,13 @@ class NodeReport(NamedTuple):
     path: Path
     files: Inspection
     held: ReplayedData | None
-    cut_short: str = ""
-    """The evidence that the directory was not copied to its end, or "". A node could start on it nevertheless."""
+    doubt: str = ""
+    """Why the directory is not known to be a finished copy of a stopped node, or ""."""
 
     @property
     def may_lack_writes(self) -> bool:
-        """Whether the directory is marked as incomplete or was cut short."""
-        return self.files.is_incomplete or bool(self.cut_short)
+        """Whether the directory is marked as incomplete or is a doubtful copy."""
+        return self.files.is_incomplete or bool(self.doubt)
 
 
 class Coverage(NamedTuple):
@@ -97,37 +101,26 @@ def check_node(directory: Path) -> NodeReport:
     """Check and replay one node directory."""
     files = inspect(directory)
     held = None
-    cut_short = ""
+    doubt = ""
     if not files.problem:
         try:
             held = replay(directory)
-            cut_short = "" if files.is_incomplete else _cut_short(directory)
+            doubt = doubt_about_copy(directory) if files.is_incomplete else _doubt(directory)
             read_users(directory)  # a node does not start with a damaged table, although its keys are whole
         except (WalDamaged, UsageError, OSError) as error:
             files = files._replace(problem=str(error))
-    return NodeReport(directory, files, held, cut_short)
+    return NodeReport(directory, files, held, doubt)
 
 
-def _cut_short(directory: Path) -> str:
-    """Return what shows that a readable directory is not a finished copy, or "". Raises OSError.
-
-    It is no evidence that the segments end before `extent`, because a tool may copy that file last while the node keeps
-    writing. Such a copy still has all other files, and its last segment has a size that the original once had.
-    """
-    wal = WalReader(directory, is_original=False, files=stored_segments(directory))
-    if not wal.files:
+def _doubt(directory: Path) -> str:
+    """Return why a readable directory is not known to be a finished copy, or "". Raises OSError."""
+    if not has_segments(directory):
         return ""  # a drained node deletes its WAL, and `coverage` notices if the map still needs this one
-    if not wal.extent.last:
-        return "the file `extent` is missing or invalid"
+    if not read_extent(directory).last:
+        return "its file `extent` is missing or invalid"
     if stored_format(directory) is None:
-        return "the file `format` is missing or empty"
-    number, file = max(wal.files.items())
-    size = file.stat().st_size
-    ends_with_page = size > 0 and size % PAGE_BYTES == 0
-    is_possible_end = size == wal.sizes.get(number) or ends_with_page
-    if (number, size) < wal.extent.end and not is_possible_end:
-        return f"{file.name} is truncated at byte {size:,}"
-    return ""
+        return "its file `format` is missing or empty"
+    return doubt_about_copy(directory)
 
 
 def coverage(nodes: Sequence[NodeReport], state_dir: Path) -> Coverage:

@@ -12,6 +12,7 @@ from tests.process.support import BRIEFLY_STEADY, WAIT_S, eventually, succeed
 from tests.support.gateway import OK, RawClient, Typed, error_of, gateway_in_thread
 from zkv import Client, EntriesLost, LocalCluster, LockLost, Unavailable, WatchLost
 from zkv.gateway import limits
+from zkv.runtime.wal.segments import read_extent
 
 pytestmark = pytest.mark.process
 GOOD = {"config:price": 10, "config:shipping": "on"}
@@ -33,12 +34,14 @@ def connect(port):
 def with_option(top, start):
     shutil.rmtree(top / "copy", ignore_errors=True)
     shutil.copytree(top / "backup", top / "copy")
+    if not all(read_extent(node).is_closed for node in top.glob("copy/server*")):  # it was copied from a running node
+        succeed("admin", "recover", "--yes", str(top / "copy"))
     return start("copy", restore=True)
 
 
 def with_recover(top, start):
     shutil.copytree(top / "backup", top / "copy")
-    succeed("admin", "recover", str(top / "copy"))
+    succeed("admin", "recover", "--yes", str(top / "copy"))
     return start("copy")
 
 

@@ -16,7 +16,7 @@ from zkv.core.disk_room import LEAVE_FREE
 from zkv.core.node.entries import is_tombstone
 from zkv.errors import UsageError, ZkvError
 from zkv.runtime.wal import compaction, extent_file, maintenance, node_directory, writer
-from zkv.runtime.wal.segments import read_extent, segment_files
+from zkv.runtime.wal.segments import WalDamaged, read_extent, segment_files
 from zkv.runtime.wal.writer import WalWriter
 
 
@@ -114,7 +114,7 @@ def test_copy_of_a_stopped_node_that_lost_its_end_is_a_fault(start, tmp_path, lo
     last = max(copy.glob("*.wal"))
     last.unlink() if loss == "segment" else os.truncate(last, last.stat().st_size - 5)
     assert command(verify, copy)[0] == 1
-    status, result = command(recover, copy)
+    status, result = command(recover, copy, "--yes")
     assert (status, result["nodes"][0]["incomplete"]) == (0, True)
 
 
@@ -137,7 +137,7 @@ def test_copy_listed_before_compaction_has_all_earlier_writes(start, tmp_path, e
     killed(node)
     copy_files(node.path, copy, [*names, "format", "lock", *["extent"] * (extent == "newer")])
     assert (node_directory.inspect(copy).problem, node_directory.is_copy(copy)) == ("", True)
-    assert command(recover, copy)[0] == 0
+    assert command(recover, copy, "--yes")[0] == 0
     assert not node_directory.is_copy(copy)
     for table, earlier in zip(replayed(copy), before, strict=True):
         assert table.keys() == earlier.keys()
@@ -145,7 +145,7 @@ def test_copy_listed_before_compaction_has_all_earlier_writes(start, tmp_path, e
     assert node_directory.inspect(copy).problem == ""
 
 
-def test_copy_with_torn_last_record_and_newer_extent_opens(start, tmp_path) -> None:
+def test_copy_with_torn_last_record_and_newer_extent_opens_once_it_is_accepted(start, tmp_path) -> None:
     node = start()
     node.write(3)
     before = node.entries()
@@ -153,9 +153,26 @@ def test_copy_with_torn_last_record_and_newer_extent_opens(start, tmp_path) -> N
     copy = shutil.copytree(killed(node), tmp_path / "copy")
     last = max(copy.glob("*.wal"))
     os.truncate(last, last.stat().st_size - 5)
-    found = node_directory.inspect(copy)
-    assert (found.problem, found.ends_early) == ("", True)
+    assert (command(verify, copy)[0], command(recover, copy)[0]) == (1, 2)
+    assert node_directory.is_copy(copy)
+    assert (command(recover, copy, "--yes")[0], command(verify, copy)[0]) == (0, 0)
     assert replayed(copy) == before
+
+
+def test_own_directory_without_its_extent_is_damaged(start) -> None:
+    node = start()
+    node.write(3)
+    (killed(node) / "extent").unlink()
+    with pytest.raises(WalDamaged, match="extent"):
+        replayed(node.path)
+    assert command(recover, node.path)[1]["nodes"][0]["incomplete"]
+    assert replayed(node.path) == node.entries()
+
+
+def test_directory_of_a_node_that_was_killed_in_its_first_start_is_no_doubtful_copy(start) -> None:
+    path = killed(start())
+    os.truncate(path / "lock", 0)
+    assert node_directory.flaw_of_copy(path) == ""
 
 
 def test_copy_into_a_copy_of_an_earlier_wal_uses_the_later_wal(start, tmp_path) -> None:
@@ -202,7 +219,7 @@ def test_gap_is_reported_and_recover_keeps_all_readable_entries(start, tmp_path,
     status, result = command(verify, path)
     assert (status, result["ok"], bool(result["nodes"][0]["problem"])) == (1, False, True)
     assert {file: file.read_bytes() for file in path.iterdir()} == content
-    status, result = command(recover, path)
+    status, result = command(recover, path, "--yes")
     assert (status, result["nodes"][0]["incomplete"], result["nodes"][0]["problem"]) == (0, True, "")
     everything = b"".join(content.values())
     readable = sum(
