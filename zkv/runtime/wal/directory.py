@@ -11,6 +11,7 @@ from pathlib import Path
 from zkv.errors import UsageError
 from zkv.migrations.node_directories import convert_node_directory, stored_format
 from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, sync_path, write_atomically
+from zkv.runtime.files.directories import make_directory
 from zkv.runtime.files.disk_watchdog import DiskWatchdog
 from zkv.runtime.files.places import VOLUME_ENTRIES
 from zkv.runtime.wal import node_options
@@ -33,7 +34,7 @@ class WalDirectory:
         self.path = path
         self.lock = lock
         self._options = options
-        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_directory(path)
         if stored_format(path) is None:
             _check_not_foreign(path)
         lock.take()
