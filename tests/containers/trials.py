@@ -124,7 +124,8 @@ def test_image_without_options_has_a_secret_and_no_gateway_until_that_is_permitt
         gateway.ping()
     stop("server")
     for option in ("--gateway", "--web"):
-        assert "--insecure" in run("podman", "run", "--rm", "--volume=data:/data", "zkv", option, status=2).stderr
+        refusal = run("podman", "run", "--rm", "--volume=data:/data", *CONFINED, "zkv", option, status=2)
+        assert "pass both --secure and --insecure" in refusal.stderr
 
     start(arguments=["--secure", "--insecure", "--web"])
     with redis.Redis("127.0.0.1", password=password, socket_timeout=LIMIT_S) as gateway:
