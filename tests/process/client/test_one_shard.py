@@ -170,7 +170,7 @@ def move(source, target, file, *renames):
     succeed("admin", "dump", str(file), "--json", f"--manager={source.manager}", f"--timeout={WAIT_S}")
     for old, new in renames:
         options = f"--namespace={old}", f"--into={new}", f"--manager={target.manager}", f"--timeout={WAIT_S}"
-        succeed("admin", "load", str(file), "--json", *options)
+        succeed("admin", "load", str(file), "--yes", "--json", *options)
 
 
 def test_dump_moves_a_gateways_data_out_of_braces_and_back_across_clusters(cluster, shop, tmp_path):
