@@ -116,7 +116,7 @@ class StubCluster:
                     sums["sent_bytes"] += len(frame)
                     if int(route) == FIRST_BOOT and not self.node.map.version:
                         self.node.step([(MANAGER, frame)], self.now_ms)
-                        self.node.wal.take_records()
+                        self.node.wal.take_append()
 
     def _arrived(self, resting: bool) -> list[tuple[bytes, bytes]]:
         frames = [(b"", frame) for frame in self._heartbeats.values()] if resting else []
@@ -150,7 +150,8 @@ class StubCluster:
         if self.node.map.version:
             began_s = time.process_time()
             self.node.step([(MANAGER, frame)], self.now_ms)
-            sums["logged_bytes"] += len(self.node.wal.take_records() or b"")
+            append = self.node.wal.take_append()
+            sums["logged_bytes"] += 0 if append is None else len(append.body)
             sums["node_us"] += round(1e6 * (time.process_time() - began_s))
             sums.update(deltas=1, delta_bytes=len(frame))
             assert self.node.map.version == self.manager.map.version

@@ -3,7 +3,7 @@
 import io
 from itertools import count
 
-from tests.scenario.harness import Bench, S, enable_wal
+from tests.scenario.harness import Bench, S
 from tests.unit.core.manager.harness import CLUSTER, ManagerHarness, boot_of
 from tests.unit.core.manager.shards.test_disk_rejoin import rejoin
 from zkv import __version__
@@ -12,7 +12,6 @@ from zkv.core.manager.manager import Manager
 from zkv.core.manager.state.election import Election, StoreRead, StoreReply
 from zkv.core.manager.state.leadership import Leadership
 from zkv.core.manager.state.pages import StatePages
-from zkv.core.node.node import Node
 from zkv.core.node.serving import scan
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import ClientRoute
@@ -123,23 +122,6 @@ def test_load_keeps_the_time_of_expiry():
 def test_load_skips_void_attempts():
     """A key is in the first attempt of a snapshot, and is deleted before the second."""
     assert load(dump_of({"deleted": 0}, {"kept": 0}), now_ms=4000) == [("kept", "v", 0)]
-
-
-def test_backup_recovers_a_write_that_it_acknowledged_in_its_last_step():
-    """B appends its records after each step, and crashes just after it has acknowledged a write."""
-    bench = Bench(s="PB", t="PB")
-    backup = bench.node("B")
-    enable_wal(backup)
-    appends = [backup.wal.segment_header()]
-    batches = bench.hold("P", "B", "BATCH")
-    write = bench.put("P", S, "one")
-    bench.release(batches)
-    appends.append(backup.wal.take_records())
-    assert write.status == "OK"
-
-    restarted = Node("B", backup.boot + 256, "tcp://B:1")
-    restarted.wal.recover([(1, 0, body) for body in appends if body], 0.0)
-    assert restarted.wal.recovered_entries() == 1
 
 
 def test_backup_rejects_a_batch_from_a_client():

@@ -577,6 +577,12 @@ def enable_wal(node):
         node.map.members[node.boot] = node.map.members[node.boot]._replace(disk=True)
 
 
+def take_records(node):
+    """Remove and return the packed WAL records of a node, or None if it has none."""
+    append = node.wal.take_append()
+    return None if append is None else append.body
+
+
 def apply_event(node, event):
     """Apply an event as the start of a step would, without running the step."""
     node._apply(event)

@@ -29,6 +29,7 @@ class ClusterWithDisks(ManagedCluster):
 def run_power_failure(seed: int, durability: str) -> int:
     """Run and check one power failure. Return how many keys lost a write, as far as `durability` permits."""
     rng, managed = random.Random(seed), ClusterWithDisks(seed)
+    managed.durability = durability
     managed.form()
     client, drives, is_stable = managed.client(), managed.drives, rng.random() < 0.3
     assert drives is not None
@@ -51,8 +52,10 @@ def run_power_failure(seed: int, durability: str) -> int:
     for name, process in list(managed.nodes.items()):
         managed.crash_node(name)
         states = [then[name] for when_ms, then in past if when_ms >= safe_ms and name in then]
-        drives[name] = rng.choice([drive for drive in states if len(drive) >= process.synced])
-        if durability == "process":
+        if durability == "disk":
+            drives[name].lose(process.synced)
+        else:
+            drives[name] = rng.choice([drive for drive in states if len(drive) >= process.synced])
             managed.torn.add(name)
     if is_stable:
         drives["server1"] = rng.choice(past)[1]["server1"]
@@ -87,6 +90,7 @@ def test_power_failure_loses_only_unsynced_writes(durability: str, seeds: range)
 @pytest.mark.parametrize("shards", [2, 8])
 def test_rule_35_new_replica_keeps_its_copy_if_its_promotion_was_not_synced(shards: int) -> None:
     managed = ClusterWithDisks(nodes=1, replicas=1, shards=shards, scatter_width=0)
+    managed.durability = "process"
     managed.form()
     items = {f"key{number}": number for number in range(40)}
     managed.put(managed.client(), items)
@@ -127,12 +131,16 @@ def test_rule_34_power_failure_between_batches_and_sync_keeps_replicas_equal(fir
     client = managed.client()
     managed.put(client, {"count": 1})
     primary, *backups = replicas = [managed.by_boot[boot] for boot in managed.map.shards[0].replicas]
-    primary.loses_power_before_sync = True
+    primary.drive.stalls_until_ms = managed.clock.now_ms + 100.0
     call = client.submit(operations.INCR, ["count"], [1], 20_000.0, (None, None))
     while any(node.core.state.storage.store.unpacked(0)["count"][1] != 2 for node in backups):
         assert not call.done
         managed.advance(0.1)
-    assert managed.counters["batches sent before a lost sync"] == len(backups)
+    managed.advance(5.0)
+    assert not call.done
+    managed.crash_node(primary.name)
+    assert len(primary.drive) > primary.synced
+    primary.drive.lose(primary.synced)
 
     if first_back != "primary only fails":
         managed.crash_manager()

@@ -78,6 +78,9 @@ class SimCluster:
     recorder_class: type[Recorder] = Recorder
     has_drives = False
     """Whether nodes have disks, from which they recover their data after a restart."""
+    has_wals = False
+    """Whether nodes without such disks have a WAL nevertheless. Each restart then finds a new disk."""
+    durability = "disk"
     has_wrong_clocks = True
     """Whether wall clocks jump by hours, and the other clocks drift as far apart as `drift_margin` allows."""
     has_boot_clocks = False
@@ -237,9 +240,16 @@ class SimCluster:
         self.processes[process.pid] = self.nodes[name] = self.by_boot[process.boot] = process
         return process
 
+    def drive_of(self, name: str) -> SimDisk | None:
+        """Return the disk for a new process of a node, or None if it has none."""
+        if self.drives is not None:
+            return self.drives.setdefault(name, SimDisk())
+        return SimDisk() if self.has_wals else None
+
     def create_node_core(self, name: str, boot: int, endpoint: str) -> Node:
         """Return the core for a new node process, connected to the checks."""
-        core = self.node_class(name, boot, endpoint, bound=not self.forwarded, stack=1, disk=self.drives is not None)
+        has_wal = self.drives is not None or self.has_wals
+        core = self.node_class(name, boot, endpoint, bound=not self.forwarded, stack=1, disk=has_wal)
         if isinstance(core, CheckedNode):
             core.on_request_seen = self._record_request
             core.record_contents = lambda shards: self.copy_checker.record_contents(core, shards)

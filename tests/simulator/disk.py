@@ -23,7 +23,13 @@ class SimDisk(list[bytes]):
         self.segments: list[int] = []
         """The index at which each segment starts. The first item of a segment is its header."""
         self.is_failing = False
-        """Whether appends fail. Scenario tests set this."""
+        """Whether writes and syncs fail."""
+        self.slowness = 1.0
+        """The factor by which they take longer than usual."""
+        self.stalls_until_ms = 0.0
+        """No sync ends before this true time."""
+        self.stalls_writes = False
+        """Whether that also holds for writes, as while a file system commits its journal."""
         self.takes_mark = True
         """Whether a failing disk can still be marked as incomplete."""
         self.is_marked = False

@@ -26,7 +26,6 @@ from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.client.links import Link
-from zkv.core.disk_room import PAUSED
 from zkv.core.epochs import MINUTE_MS, ORIGIN_MS
 from zkv.core.manager.effects import Effect, Persist, Probe, Publish, Send, StoredState
 from zkv.core.node.entries import StoredEntry, WalLocation, expires_ms_of, location_of, pack_entry, version_of
@@ -180,10 +179,11 @@ class NodeEnvironment(Environment, DiskEnvironment, Protocol):
     """What a node needs from the simulated cluster."""
 
     work_ms: float
-    drives: dict[str, SimDisk] | None
+    has_drives: bool
     torn: set[str]
     spill_bytes: int
 
+    def drive_of(self, name: str) -> SimDisk | None: ...
     def create_node_core(self, name: str, boot: int, endpoint: str) -> Node: ...
     def from_node(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None: ...
     def crash_node(self, name: str) -> None: ...
@@ -214,9 +214,7 @@ class NodeProcess(SimulatedProcess):
         """Whether to crash in the middle of the next step that sends several batches."""
         self.is_terminated = False
         """Whether the node has been asked to stop."""
-        self.loses_power_before_sync = False
-        """Whether the power fails in the next step that may send batches before its WAL records are synced."""
-        self.drive = sim.drives.setdefault(name, SimDisk()) if sim.drives is not None else None
+        self.drive = sim.drive_of(name)
         """The node's disk, or None if it has none."""
         self.events: list[Event] = []
         """The events for the next full step, other than `direct_changes`."""
@@ -230,7 +228,7 @@ class NodeProcess(SimulatedProcess):
             self.drive.replay(self.core, self.now_ms(), is_torn=name in sim.torn)
             self.drive.is_restored = self.drive.is_copy = False
             sim.torn.discard(name)
-            self.wal = WalDriver(sim, name, self.core.wal, self.drive)
+            self.wal = WalDriver(sim, name, self.core.wal, self.drive, partial(self.wake_in, 0.0))
             sim.counters["nodes restarted with data"] += bool(self.core.wal.recovered.shards)
         self.wake_in(0.0)
 
@@ -238,7 +236,9 @@ class NodeProcess(SimulatedProcess):
         now_ms = self.now_ms()
         if self.core.state.storage.overflow.max_bytes:
             self.core.state.storage.overflow.max_bytes = self.sim.spill_bytes
-        if self._direct_loop.is_running(now_ms) and any(is_direct(source) for source, _ in self.inbox):
+        has_ended_round = self.wal is not None and self.wal.has_ended_round and not self.wal.trouble
+        has_direct_input = has_ended_round or any(is_direct(source) for source, _ in self.inbox)
+        if self._direct_loop.is_running(now_ms) and has_direct_input:
             self._direct_step(now_ms)
         else:
             self._full_step(now_ms)
@@ -258,44 +258,44 @@ class NodeProcess(SimulatedProcess):
         if self.is_terminated and not self.core.state.is_stopping:
             events.append(StopRequested())
         if self.wal is not None:
-            events.append(self.wal.report())
+            logged = self._take_logged()
+            events += self.wal.report(), *logged
         sent = self._step_core(frames, now_ms, events, is_full_step=True)
         self._direct_loop.after_full_step(received, sent, now_ms)
         if self.is_terminated:  # `NodeServer.hand_over` takes only full steps
             self._direct_loop.end()
 
     def _direct_step(self, now_ms: float) -> None:
-        """Step the core with the frames of direct connections and no events, as `NodeServer.serve_direct` does."""
+        """Step the core with the frames of direct connections and no report, as `NodeServer.serve_direct` does."""
         others = [received for received in self.inbox if not is_direct(received[0])]
         self.inbox = [received for received in self.inbox if is_direct(received[0])]
         frames = self.drain()
         self.inbox = others
-        sent = self._step_core(frames, now_ms, (), is_full_step=False)
+        sent = self._step_core(frames, now_ms, self._take_logged(), is_full_step=False)
         self._direct_loop.after_direct_step(sent)
-        has_input = self.inbox or self.events or self.direct_changes
+        has_trouble = self.wal is not None and self.wal.trouble not in ("", self.core.state.wal.disk.trouble)
+        has_input = self.inbox or self.events or self.direct_changes or has_trouble
         if has_input or self.is_terminated:
             self._direct_loop.end()
             self.wake_in(0.0)
 
+    def _take_logged(self) -> tuple[Event, ...]:
+        logged = None if self.wal is None else self.wal.take_logged()
+        return () if logged is None else (logged,)
+
     def _step_core(
         self, frames: list[tuple[Address, bytes]], now_ms: float, events: Sequence[Event], *, is_full_step: bool
     ) -> list[tuple[Address, bytes]]:
-        """Step the core, append its records and send its frames. Return those frames."""
+        """Step the core, start to append its records, and send its frames. Return those frames."""
         clock = count(now_ms, self.sim.work_ms).__next__ if self.sim.work_ms else self.clock
         out = self.core.step(frames, now_ms, clock, events)
         if any(address is forged_frames.ROUTE for address, _ in out):
             raise Violation("forged-frame", f"{self.pid} granted a lease to a client (SAFETY 38)")
         if self.wal is not None:
-            # Only the upkeep resumes a paused WAL.
-            records = self.core.wal.take_records() if is_full_step or self.wal.trouble != PAUSED else None
-            if self.loses_power_before_sync and records and self.core.wal.may_send_before_sync:
-                self._lose_power_after_batches(out)
-                return []
-            self.wal.append_step(records)
             if is_full_step:
                 self.wal.run_upkeep()
+            self.wal.append_step()
             self._schedule_disk_io(self.wal)
-            out = self.core.wal.sendable(out)
         self.core.record_sent(max(now_ms, clock()))
         self._send_and_sleep(out, now_ms)
         return out
@@ -333,14 +333,6 @@ class NodeProcess(SimulatedProcess):
                 f"{self.pid} has asked for its next step at once {self._silent_steps} times without sending anything, "
                 f"at {self.sim.clock.now_ms:.0f} ms",
             )
-
-    def _lose_power_after_batches(self, out: Sequence[tuple[int | bytes, bytes]]) -> None:
-        """Send only the batches of a step, and crash without having stored its WAL records (SAFETY 34)."""
-        for address, frame in out:
-            if frame[wire.KIND_OFFSET] == wire.BATCH:
-                self.sim.counters["batches sent before a lost sync"] += 1
-                self.sim.from_node(self, address, frame)
-        self.sim.crash_node(self.name)
 
     def _schedule_disk_io(self, wal: WalDriver) -> None:
         """Schedule the next step of the WAL's work in the background, and start reads of spilled values."""

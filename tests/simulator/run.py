@@ -33,6 +33,7 @@ from tests.simulator.faults.overrides import (
     slow_cleanup,
     versions_nearly_exhausted,
 )
+from tests.simulator.faults.slow_disks import SlowDisks
 from tests.simulator.processes import ClientProcess, NodeProcess
 from tests.simulator.scan_watch_clients import Scanner, Watcher, start_watchers
 from tests.simulator.workload import READS, WRITES, SimulatedWorkload
@@ -46,6 +47,10 @@ from zkv.core.transport.direct import DIRECT_BYTES
 
 FORM_MS: Final = 3000.0
 """Time limit for the manager to create the first shard map."""
+WAL_SHARE: Final = 0.75
+"""The fraction of runs whose nodes have a WAL although no part needs one."""
+SYNC_SHARE: Final = 0.8
+"""The fraction of runs in which a WAL has the durability "disk"."""
 WRONG_CLOCKS_SHARE: Final = 0.4
 CALM_LATENCY_MS: Final = (0.2, 0.5)
 """The latency of all links after healing."""
@@ -198,6 +203,7 @@ class SimRun:
         counters = 0 if settings.memory_limit_bytes else 2  # an eviction would restart counters and logs
         self.clients: list[ClientProcess] = []
         self.faults = FaultInjector(self.sim, rng, self.clients, rng.choice((0.25, 0.5, 1.2)) * settings.lease_ms)
+        self.slow_disks = SlowDisks(self.sim, lambda: self.in_fault_phase, may_fail=self.sim.has_drives)
         self.watchers: list[Watcher] = []
         self.values = self.reads = self.scans = 0
         self.in_fault_phase = True
@@ -231,8 +237,14 @@ class SimRun:
             if part.cluster_class not in (*bases, SimCluster):
                 bases.append(part.cluster_class)
         has_wrong_clocks = random.Random(f"{self.seed} clocks").random() < WRONG_CLOCKS_SHARE
-        clocks = {"has_wrong_clocks": has_wrong_clocks, "has_boot_clocks": True}
-        cluster_class: type[SimCluster] = type("ComposedCluster", (*bases, SimCluster), clocks)
+        disk_rng = random.Random(f"{self.seed} durability")
+        traits = {
+            "has_wrong_clocks": has_wrong_clocks,
+            "has_boot_clocks": True,
+            "has_wals": disk_rng.random() < WAL_SHARE,
+            "durability": "disk" if disk_rng.random() < SYNC_SHARE else "process",
+        }
+        cluster_class: type[SimCluster] = type("ComposedCluster", (*bases, SimCluster), traits)
         return cluster_class(self.seed, settings, forwarded=self.seed % 6 == 0)
 
     def _overload(self) -> None:
@@ -301,9 +313,11 @@ class SimRun:
             self.clients.append(client)
             self.watchers += start_watchers(sim, client, lambda: self.in_fault_phase)
         self.faults.begin()
+        self.slow_disks.begin()
         if sim.seed % 3 == 1:
             Defragmenter(sim, lambda: self.in_fault_phase).schedule_pass()
         sim.run(sim.clock.now_ms + (self.fixed_fault_phase_ms or self.fault_phase_ms))
+        self.slow_disks.heal()
         self._stop_faults()
         self._check_calls_finished()
         for part in self.parts.values():

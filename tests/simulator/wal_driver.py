@@ -1,19 +1,25 @@
-"""Keep the WAL of a simulated node, as `zkv.runtime.wal` does for a real one."""
+"""Keep the WAL of a simulated node, as `zkv.runtime.wal` does for a real one.
+
+An append takes a *round*: some time passes before it is written, and more before it is synced. The node goes on
+meanwhile, and its further records wait in the core. A crash loses what is not written, and a power failure also what
+is not synced.
+"""
 
 from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
 
 from tests.simulator.disk import SimDisk, Volume
 from tests.simulator.network import VirtualClock
-from zkv.core.disk_room import FAILED, FULL, NOT_DURABLE, PAUSED, REWRITING, Room
-from zkv.core.node.events import DiskReport
+from zkv.core.disk_room import FAILED, FULL, HUNG, NOT_DURABLE, PAUSED, REWRITING, Room
+from zkv.core.node.events import DiskReport, Logged
 from zkv.core.node.storage.wal_records import entries_in
-from zkv.core.node.wal.port import WalPort
+from zkv.core.node.wal.port import Append, WalPort
 
 MAX_LOST_APPENDS: Final = 30
 """The most WAL appends that a power failure can lose."""
@@ -21,6 +27,13 @@ ROLL_RATE: Final = 0.02
 """Probability that a new WAL segment starts after an append."""
 READ_MS: Final = (0.05, 20.0)
 """Range of the time that a disk takes to read a value or to sync."""
+WRITE_MS: Final = (0.01, 0.1)
+SYNC_MS: Final = (0.02, 0.4)
+"""Ranges of the time that a disk usually takes for the two halves of a round."""
+HUNG_MS: Final = 250.0
+"""A round that takes this long is reported as hung. It is shorter than in production, as the runs are."""
+RETRY_MS: Final = 10.0
+"""The shortest interval between the attempts of a paused append."""
 IN_PLACE_SHARE: Final = 0.7
 """The fraction of rewrites on a disk of limited size that make no second copy, although there is room for one."""
 
@@ -31,20 +44,45 @@ class DiskEnvironment(Protocol):
     clock: VirtualClock
     counters: Counter[str]
     disk_rng: random.Random
+    durability: str
     volumes: dict[str, Volume]
+
+
+@dataclass
+class Round:
+    """An append on its way to the disk."""
+
+    append: Append
+    number: int
+    positions: dict[int, int]
+    """The position of each shard after these records."""
+    header: bytes | None
+    """The header of the segment that is started after them."""
+    needs_sync: bool
+    began_ms: float = 0.0
+    place: int | None = None
+    """Its index on the disk, once it has been written."""
+    has_failed: bool = False
+    has_ended: bool = False
 
 
 class WalDriver:
     """Appends, compacts and repairs the WAL of one node process, which has just replayed it."""
 
-    def __init__(self, sim: DiskEnvironment, name: str, port: WalPort, drive: SimDisk) -> None:
+    def __init__(
+        self, sim: DiskEnvironment, name: str, port: WalPort, drive: SimDisk, wake: Callable[[], None]
+    ) -> None:
+        """`wake` schedules a step of the node, which must call `take_logged`."""
+        self._wake = wake
         self._sim = sim
         self._name = name
         self._port = port
         self._drive = drive
         self.trouble = FAILED if drive.is_marked else ""
         self.logged = dict(port.state.storage.store.positions)
-        """The position of each shard when the WAL last had all of the node's data."""
+        """The position of each shard up to which the WAL has been as durable as the durability demands."""
+        self._round: Round | None = None
+        self._logged_appends = self._reported_appends = 0
         self._compacted = 0
         """How many appends of the oldest segment have been compacted."""
         self._droppable_at = 0
@@ -63,19 +101,32 @@ class WalDriver:
     @property
     def is_busy(self) -> bool:
         """Whether the next step should follow at once."""
-        return self._loader is not None or self._rewriting is not None
+        return self._round is None and (self._loader is not None or self._rewriting is not None)
+
+    @property
+    def has_ended_round(self) -> bool:
+        """Whether `take_logged` has a result to handle."""
+        return self._round is not None and self._round.has_ended
+
+    @property
+    def has_logged_all(self) -> bool:
+        """Whether no record of the node waits for the disk."""
+        return self._round is None and not self._port.state.wal.records
 
     def report(self) -> DiskReport:
         """Return the condition of the WAL, for the next step."""
         room = self._room()
+        trouble = self.trouble
+        if not trouble and self._is_hung():
+            trouble = HUNG
+        if not trouble and room.is_full:
+            trouble = FULL
         return DiskReport(
-            self.trouble or (FULL if room.is_full else ""),
-            room.is_full,
-            self._drive.is_marked,
-            self._synced_appends,
-            is_short=room.is_short,
-            backfill_bytes=room.backfill_bytes,
+            trouble, room.is_full, self._synced_appends, is_short=room.is_short, backfill_bytes=room.backfill_bytes
         )
+
+    def _is_hung(self) -> bool:
+        return self._round is not None and self._sim.clock.now_ms >= self._round.began_ms + HUNG_MS
 
     def _room(self) -> Room:
         volume = self._sim.volumes.get(self._name)
@@ -85,69 +136,145 @@ class WalDriver:
         volume = self._sim.volumes.get(self._name)
         return volume is None or volume.take(self._name, size)
 
-    def append_step(self, records: bytes | None) -> None:
-        """Append the records of a step."""
+    def append_step(self) -> None:
+        """Start a round with the node's records unless one is in progress, or drop them if the WAL has failed."""
         port = self._port
+        self._held_until.update(dict.fromkeys(port.held_segments(), len(self._drive) + 2))
+        append = port.take_append() if self._round is None else None
+        if append is None:
+            return
+        if self.trouble == FAILED:
+            port.on_appended(append, None)
+            return
+        must_roll = port.needs_header and not port.state.wal.disk.is_full
+        header = port.segment_header() if must_roll or self._sim.disk_rng.random() < ROLL_RATE else None
+        positions = dict(port.state.storage.store.positions)
+        self._round = Round(append, port.state.wal.appends, positions, header, port.take_sync_request())
+        self._start(self._round)
+
+    def _start(self, round: Round) -> None:
+        round.began_ms = self._sim.clock.now_ms
+        round.has_ended = False
+        self._after(WRITE_MS, round, self._write, may_stall=self._drive.stalls_writes)
+
+    def _after(
+        self, range_ms: tuple[float, float], round: Round, half: Callable[[Round], None], *, may_stall: bool
+    ) -> None:
+        """Schedule one half of a round."""
+        clock = self._sim.clock
+
+        def run() -> None:
+            if self.is_closed or round is not self._round:
+                return
+            if may_stall and clock.now_ms < self._drive.stalls_until_ms:
+                clock.after(min(HUNG_MS, self._drive.stalls_until_ms - clock.now_ms) + WRITE_MS[0], run)
+            else:
+                half(round)
+
+        clock.after(self._sim.disk_rng.uniform(*range_ms) * self._drive.slowness, run)
+
+    def _write(self, round: Round) -> None:
         drive = self._drive
-        rng = self._sim.disk_rng
-        if self._append(records):
-            if port.take_sync_request():
-                self._sim.clock.after(rng.uniform(*READ_MS), partial(self._sync, len(drive), port.state.wal.appends))
-            if rng.random() < ROLL_RATE:
-                self._roll()
-        self._held_until.update(dict.fromkeys(port.held_segments(), len(drive)))
+        round.has_failed = drive.is_failing
+        if round.has_failed or not self._take_room(len(round.append.body)):
+            self._end(round)
+            return
+        round.place = len(drive)
+        drive.append(round.append.body)
+        if round.header is not None:
+            self._roll(round.header)
+        if self._sim.durability == "disk":
+            self._after(SYNC_MS, round, self._sync_round, may_stall=True)
+            return
+        if round.needs_sync:
+            self._sim.clock.after(self._sim.disk_rng.uniform(*READ_MS), partial(self._sync, len(drive), round.number))
+        self._end(round)
+
+    def _sync_round(self, round: Round) -> None:
+        drive = self._drive
+        assert round.place is not None
+        round.has_failed = drive.is_failing
+        if round.has_failed:
+            drive.lose(round.place)  # the kernel drops the pages
+            self._sim.counters["failed syncs"] += 1
+        else:
+            self.synced = len(drive)
+            self._sync(len(drive), round.number)
+        self._end(round)
+
+    def _end(self, round: Round) -> None:
+        round.has_ended = True
+        self._wake()
+
+    def take_logged(self) -> Logged | None:
+        """Handle the end of a round. Return the event for the core if more appends have been logged."""
+        round = self._round
+        if round is not None and round.has_ended:
+            self._finish(round)
+        if self._logged_appends == self._reported_appends:
+            return None
+        self._reported_appends = self._logged_appends
+        return Logged(self._logged_appends)
+
+    def _finish(self, round: Round) -> None:
+        if round.has_failed or (round.place is None and self.trouble == REWRITING):
+            self._fail()
+        elif round.place is None:
+            self.trouble = PAUSED
+        else:
+            self._round = None
+            self._port.on_appended(round.append, (round.place, 0))
+            if self.trouble != REWRITING:
+                self._sim.counters["paused WALs resumed"] += self.trouble == PAUSED
+                self.trouble = ""
+                self._record_logged(round.number, round.positions)
+
+    def _record_logged(self, appends: int, positions: dict[int, int]) -> None:
+        self._logged_appends = appends
+        self.logged |= {
+            shard: position for shard, position in positions.items() if position > self.logged.get(shard, 0)
+        }
+
+    def _fail(self) -> None:
+        """Give up the round in progress, and drop all records from now on."""
+        drive = self._drive
+        if self._round is not None:
+            self._port.on_appended(self._round.append, None)
+        self._round = self._rewriting = None
+        self.trouble = FAILED
+        drive.is_marked |= drive.takes_mark and self._sim.clock.now_ms >= drive.stalls_until_ms
 
     def run_upkeep(self) -> None:
         """Advance the work in the background: loads, rewrites and compaction."""
         port = self._port
         drive = self._drive
-        if self.trouble != PAUSED:
-            self._load()
-        if drive.is_failing or self.trouble == PAUSED:
+        round = self._round
+        if round is not None and port.is_excused:
+            self._sim.counters["paused WALs excused" if self.trouble == PAUSED else "hung WALs excused"] += 1
+            self._fail()
+        if self.trouble == PAUSED:
+            if round is not None and round.has_ended and self._sim.clock.now_ms >= round.began_ms + RETRY_MS:
+                self._start(round)
+            return
+        self._load()
+        if drive.is_failing:
             return
         if self.trouble:
-            self._advance_rewrite()
+            if self._round is None and self._sim.clock.now_ms >= drive.stalls_until_ms:
+                self._advance_rewrite()
             return
-        if port.needs_header and not port.state.wal.disk.is_full:
-            self._roll()
+        if port.needs_header and not port.state.wal.disk.is_full and self.has_logged_all:
+            self._roll(port.segment_header())
         if not port.recovered.is_incomplete or not port.recovered.shards:
             drive.is_marked = False
         if len(drive.segments) > 1:
             self._compact()
-        if port.state.wal.disk.is_short and drive.retired and not port.state.wal.records:
+        if port.state.wal.disk.is_short and drive.retired and self.has_logged_all:
             self._sync(len(drive), port.state.wal.appends)
             drive.delete_retired(port.held_segments())
 
-    def _append(self, records: bytes | None) -> bool:
-        """Append records, keep them for later, or drop them. Return whether they were appended."""
-        port = self._port
-        drive = self._drive
-        if not records:
-            return False
-        has_failed = drive.is_failing or self.trouble == FAILED or port.is_excused
-        if not has_failed and self._take_room(len(records)):
-            drive.append(records)
-            port.on_appended((len(drive) - 1, 0))
-            if self.trouble != REWRITING:
-                self._sim.counters["paused WALs resumed"] += self.trouble == PAUSED
-                self.trouble = ""
-                self.logged = dict(port.state.storage.store.positions)
-            return True
-        if has_failed or self.trouble == REWRITING:
-            self._sim.counters["paused WALs excused"] += port.is_excused
-            port.on_appended(None)
-            self.trouble = FAILED
-            self._rewriting = None
-            drive.is_marked |= drive.takes_mark
-        else:
-            port.put_back()
-            self.trouble = PAUSED
-        port.on_failure(self.report())
-        return False
-
-    def _roll(self) -> bool:
+    def _roll(self, header: bytes) -> bool:
         """Start a new segment if there is room for its header, and return whether there was."""
-        header = self._port.segment_header()
         has_room = self._take_room(len(header))
         if has_room:
             self._drive.roll(header)
@@ -161,6 +288,7 @@ class WalDriver:
 
     def _retire(self, end: int) -> None:
         """Drop the appends before `end`, but keep the stale copies that a power failure could bring back."""
+        self._held_until.update(dict.fromkeys(self._port.held_segments(), len(self._drive) + 2))
         safe = max(self.synced, len(self._drive) - MAX_LOST_APPENDS)
         self._drive.retire(end, [numbers for numbers, length in self._held_until.items() if length >= safe])
         self._port.on_segments_dropped(end)
@@ -169,10 +297,8 @@ class WalDriver:
     def _load(self) -> None:
         """Advance the load of adopted copies."""
         self._loader = self._loader or self._port.load_from_segments(self._drive.read_segments, self._drive.read_value)
-        if self._loader is not None:
-            if next(self._loader, True):
-                self._loader = None
-            self._append(self._port.take_records())
+        if self._loader is not None and next(self._loader, True):
+            self._loader = None
 
     def _compact(self) -> None:
         """Compact one append of the oldest segment, or drop that segment once it is no longer needed."""
@@ -184,30 +310,31 @@ class WalDriver:
                 for entries in entries_in([old]):
                     self._port.compact(entries)
                 self._compacted += 1
-                self._droppable_at = len(drive) + 1 + MAX_LOST_APPENDS
-        elif len(drive) >= self._droppable_at:
+                self._droppable_at = len(drive) + 3 + MAX_LOST_APPENDS  # a round with a header may come first
+        elif len(drive) >= self._droppable_at and not self._port.has_unended_copies:
             self._retire(end)
             self._sim.counters["segments dropped"] += 1
 
     def _advance_rewrite(self) -> None:
+        port = self._port
         drive = self._drive
         room = self._room()
         if self._rewriting is None:
-            if room.backfill_bytes == 0 or not self._roll():
+            self.append_step()  # the records precede the new header, and must be dropped
+            header = port.first_append()
+            if room.backfill_bytes == 0 or not self._roll(header.body):
                 return
             in_place = self._name in self._sim.volumes and (
                 room.is_short or self._sim.disk_rng.random() < IN_PLACE_SHARE
             )
-            self._port.on_rewrite_started(len(drive) - 1)
-            rewriting = self._rewrite(in_place=in_place)
+            port.on_appended(header, (len(drive) - 1, 0))
+            self._rewriting = self._rewrite(in_place=in_place)
             self.trouble = REWRITING
-            self._rewriting = rewriting
             drive.is_marked = True
         next(self._rewriting, None)
-        self._append(self._port.take_records())
 
     def _rewrite(self, *, in_place: bool) -> Iterator[None]:
-        """Replace all segments but the newest, and declare the WAL healthy."""
+        """Replace all segments but the newest, and declare the WAL healthy. It advances only between two rounds."""
         port = self._port
         drive = self._drive
         first = self._drive.segments[-1]
@@ -216,12 +343,24 @@ class WalDriver:
             for entries in entries_in(drive[begin:end]):
                 port.compact(entries)
                 yield
+            yield from self._end_copies()
             self.synced = len(drive)
             self._retire(end)
         yield from port.add_unlogged() if in_place else port.rewrite()
+        appends = port.state.wal.last_append
+        positions = dict(port.state.storage.store.positions)
+        yield
+        yield from self._end_copies()
         self._retire(first)
         self.trouble = ""
         self._rewriting = None
-        self.logged = dict(port.state.storage.store.positions)
+        self._record_logged(appends, positions)
+        if self.has_logged_all:
+            self._record_logged(port.state.wal.appends, port.state.storage.store.positions)
         self._sync(len(drive), port.state.wal.appends)
         self._sim.counters["WALs repaired in place"] += in_place
+
+    def _end_copies(self) -> Iterator[None]:
+        """Yield until the segments of all stale copies are known."""
+        while self._port.has_unended_copies:
+            yield

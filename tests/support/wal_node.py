@@ -29,7 +29,7 @@ class WalNode:
 
     def step(self):
         self.steps += 1
-        self.maintenance.append_step(lambda: None)
+        self.maintenance.append_step()
         apply_event(self.core, self.maintenance.report(1000.0 * self.steps))
         self.maintenance.step(1000.0 * self.steps)
         return self.core.state.wal.disk.trouble

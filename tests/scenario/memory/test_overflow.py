@@ -30,10 +30,10 @@ class Disk:
 
     def write(self) -> None:
         """Write the pending WAL records as a new segment."""
-        if notes := self.node.wal.take_records():
+        if append := self.node.wal.take_append():
             self.number += 1
-            self.segments[self.number] = b"head" + notes
-            self.node.wal.on_appended((self.number, 4))
+            self.segments[self.number] = b"head" + append.body
+            self.node.wal.on_appended(append, (self.number, 4))
 
     def clean(self, number: int) -> None:
         """Compact a segment: rewrite its live entries, then delete it."""

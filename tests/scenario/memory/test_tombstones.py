@@ -192,7 +192,7 @@ def test_replay_keeps_only_the_newest_tombstones_that_fit(monkeypatch, kept_byte
         keys = [f"{batch}:{number}" for number in range(100)]
         bench.put("P", keys, [0] * 100)
         bench.delete("P", keys[1:])
-        appends.append(wal.take_records())
+        appends.append(wal.take_append().body)
     restarted, sizes = Node("R", 2**40, "tcp://r:1", disk=True, memory_limit_bytes=limit_bytes), []
 
     def written():

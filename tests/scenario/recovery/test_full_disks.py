@@ -112,7 +112,7 @@ def test_wal_that_has_missed_maps_while_it_was_paused_is_not_taken_for_a_backup(
     cluster.fill("server1")
     cluster.crash_node("server2")
     cluster.advance(2000.0)
-    assert cluster.served()
+    assert {len(shard.replicas) for shard in cluster.map.shards} == {1}
     assert cluster.troubles()[0] == "paused"
     cluster.crash_node("server1")
     cluster.volumes.clear()
@@ -136,7 +136,8 @@ def test_write_in_doubt_is_applied_once_if_its_shard_returns_to_the_last_copy_wi
     cluster.writer.pause()
     cluster.crash_node("server1")
     del cluster.from_node
-    assert cluster.until(cluster.served)
+    cluster.advance(3000.0)
+    assert cluster.served() != is_replicated, "a write that may be on no disk is not shown"
     cluster.crash_node("server2")
     cluster.start_node("server1")
     cluster.start_node("server2")
@@ -153,6 +154,7 @@ def with_excused_node(seed=1):
     cluster.advance(3000.0)
     assert cluster.write(NEW) == cluster.write(KEYS[:1]) == {wire.OK}
     assert cluster.troubles() == ["failed", ""]
+    cluster.advance(500.0)  # server1 learns that those writes are committed
     return cluster, volume
 
 
@@ -294,4 +296,6 @@ def test_rule_70_unfinished_round_of_shared_waits_delivers_no_unlogged_write(mon
     assert node.subscriptions.interests == 4
     cluster.fill("server1")
     cluster.write(KEYS[:1])
-    assert list(call.columns()[2]) == [wire.GONE]
+    _, [result], [status], _ = call.columns()
+    assert status == wire.OK
+    assert KEYS[0].encode() not in wire.pack(result)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.scenario.harness import S2, Bench, S, T, apply_event, enable_wal
+from tests.scenario.harness import S2, Bench, S, T, apply_event, enable_wal, take_records
 from zkv.core import operations
 from zkv.core.node.entries import ABSENT, location_of, pack_entry, unpack_entry
 from zkv.core.node.events import ValuesRead
@@ -17,6 +17,7 @@ from zkv.core.node.storage.overflow import with_content
 from zkv.core.node.storage.suffixes import MIN_BASE_BYTES, expand
 from zkv.core.node.storage.wal_records import entries_in, unpack_records
 from zkv.core.node.wal import replayed_tombstones
+from zkv.core.node.wal.port import Append
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import SuffixesPart
 from zkv.core.shardmap import shard_of
@@ -35,8 +36,9 @@ class Log:
 
     def write(self):
         number = max(self.bodies) + 1
-        body = self.bodies[number] = self.node.wal.take_records() or b"\x90"
-        self.node.wal.on_appended((number, 0))
+        append = self.node.wal.take_append() or Append(b"\x90", (), ())
+        body = self.bodies[number] = append.body
+        self.node.wal.on_appended(append, (number, 0))
         self.bodies[number + 1] = self.node.wal.segment_header()
         return len(body)
 
@@ -249,7 +251,7 @@ def test_replayed_chain_survives_compaction():
     restarted = log.restart()
     for entries in entries_in([log.bodies[1]]):
         restarted.wal.compact(entries)
-    log.bodies[1], log.bodies[5] = b"\x90", restarted.wal.take_records()
+    log.bodies[1], log.bodies[5] = b"\x90", take_records(restarted)
     assert log.replayed() == bench.held_by("B", S)
 
 

@@ -57,7 +57,7 @@ def test_learner_is_reported_only_after_wal_sync() -> None:
     assert bench.held_by("L", S) == bench.held_by("P", S)
     assert learner.wal.take_sync_request()
     assert not bench.filled
-    learner.wal.take_records()
+    learner.wal.take_append()
     apply_event(learner, DiskReport(synced_appends=learner.state.wal.appends))
     bench.advance(50)
     assert bench.filled == {"s": {"L"}}

@@ -58,7 +58,7 @@ def test_each_backfill_to_one_learner_waits_for_its_own_wal_sync():
         bench.advance(200)
         assert shard not in bench.filled
         assert learner.wal.take_sync_request()
-        learner.wal.take_records()
+        learner.wal.take_append()
         apply_event(learner, DiskReport(synced_appends=learner.state.wal.appends))
         bench.advance(50)
         assert bench.filled[shard] == {"L"}

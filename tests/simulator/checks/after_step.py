@@ -132,7 +132,7 @@ class StepChecker:
         if core.backfills.running:
             self._commits.check_backfills(core)
         if primary.fenced:
-            self._commits.check_fenced(core, core.retracted)
+            self._commits.check_fenced(core)
         if core.read_leases._held:
             self._leases.check_reads(process, now_ms)
 

@@ -180,6 +180,7 @@ class CommitChecker:
             for version in ready:
                 self._commit(shard, version)
                 self._check_replicated(shard, version, present[shard])
+                self._check_on_disks(core, shard, version)
 
     def record_demotion(self, boot: int, shards: Set[int], applied: Iterable[WritesPart]) -> None:
         """Record that a primary lost `shards` in a step in which it applied `applied`.
@@ -265,14 +266,34 @@ class CommitChecker:
                     f"{version:#x} of shard {shard} is committed, but the in-sync replica {process.pid} lacks it",
                 )
 
+    def _logging(self, core: Node, shard: int, version: int) -> set[int]:
+        """Return the replicas in the map of `core` that have logged a version."""
+        wals = {boot: self._processes[boot].wal for boot in core.map.shards[shard].replicas}
+        return {boot for boot, wal in wals.items() if wal is not None and wal.logged.get(shard, 0) >= version}
+
+    def _check_on_disks(self, core: Node, shard: int, version: int) -> None:
+        """Check that each replica with a disk, and at least one, has logged a new commit (SAFETY 34, 70)."""
+        if not core.state.wal.exists:
+            return
+        logging = self._logging(core, shard, version)
+        listed = {boot for boot in core.map.shards[shard].replicas if core.map.members[boot].disk}
+        if not logging or not listed <= logging:
+            lacking = sorted(map(core.map.name_of, listed - logging)) or "any replica"
+            raise Violation(
+                "unlogged-write", f"{core.name} committed {version:#x} of shard {shard} before {lacking} logged it"
+            )
+
     def check_logged(self, core: Node, shard: int, version: int) -> None:
-        """Check that a write which `core` acknowledges is in the WAL of an in-sync replica (SAFETY 70)."""
-        own = self._processes[core.boot].wal
-        if own is None or not own.trouble:
-            return  # it has no WAL, or has appended all its records
-        wals = (self._processes[boot].wal for boot in core.map.shards[shard].replicas)
-        if not any(wal is not None and wal.logged.get(shard, 0) >= version for wal in wals):
-            raise Violation("unlogged-write", f"{core.name} acknowledged {version:#x} of shard {shard} without a WAL")
+        """Check that a write which `core` acknowledges is in the WALs of enough in-sync replicas (SAFETY 34, 70)."""
+        if not core.state.wal.exists or shard not in core.primary.active:
+            return
+        is_early = core.primary.group_of_committed(shard, version) is None
+        needed = 1 if is_early else max(1, core.state.settings.min_in_sync)
+        found = len(self._logging(core, shard, version))
+        if found < needed:
+            raise Violation(
+                "unlogged-write", f"{core.name} acknowledged {version:#x} of shard {shard}, which {found} disks have"
+            )
 
     def _lacks(self, core: Node, shard: int, key: str, version: int) -> bool:
         entry = core.state.storage.store.tables[shard].get(key)
@@ -383,6 +404,7 @@ class CommitChecker:
         for version in [version for version in self._uncommitted[shard] if version < base]:
             if version <= store.committed[shard]:
                 self._commit(shard, version)
+                self._check_on_disks(core, shard, version)
             else:
                 del self._uncommitted[shard][version]
                 self._discarded[shard].add(version)
@@ -495,11 +517,8 @@ class CommitChecker:
         for shard, version in zip(part.shards, part.versions, strict=True):
             self._check_hidden(core, shard, version)
 
-    def check_fenced(self, core: Node, retracted: Set[tuple[int, int]]) -> None:
-        """Check that a primary does not treat writes that a backup refused as committed (SAFETY 6).
-
-        `retracted` has the (shard, version) of the commits that it has undone. No takeover needs those in a tail.
-        """
+    def check_fenced(self, core: Node) -> None:
+        """Check that a primary does not treat writes that a backup refused as committed (SAFETY 6)."""
         for shard in core.primary.fenced:
             store = core.state.storage.store
             orphaned = {
@@ -511,7 +530,7 @@ class CommitChecker:
             }
             for version in self._uncommitted[shard].keys() - self._maybe_committed[shard]:
                 is_in_doubt = store.committed[shard] < version <= store.positions[shard]
-                if is_in_doubt and version not in orphaned and (shard, version) not in retracted:
+                if is_in_doubt and version not in orphaned:
                     raise Violation(
                         "fencing",
                         f"{core.name} would drop refused version {version:#x} of shard {shard} "

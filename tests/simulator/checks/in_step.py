@@ -24,7 +24,6 @@ from zkv.core.node.events import Event
 from zkv.core.node.fast_path import FastPath
 from zkv.core.node.frames.from_peers import PeerFrames
 from zkv.core.node.map_installer import MapInstaller
-from zkv.core.node.storage.wal_records import WalRecord, written_rows
 from zkv.core.node.storage.watch_history import History
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address, ClientRoute
@@ -194,8 +193,6 @@ class CheckedNode(MeteredNode):
         """The cluster time at the start of its last step, during which the manager may have corrected it."""
         self.setbacks: list[tuple[int, int]] = []
         """The cluster time before and after each correction that has set it back."""
-        self.retracted: set[tuple[int, int]] = set()
-        """(shard, version) of the writes whose commit it has undone as a sole replica (SAFETY 34)."""
         self._frame_order: dict[int, int | None] = {}
         """`id` of a frame -> its position in this step's input; None if it arrived twice or waits for a newer map."""
         self._last_handled: dict[Address, int] = {}
@@ -232,12 +229,6 @@ class CheckedNode(MeteredNode):
         if 0 < corrected_ms < self.step_start_ms:
             self.setbacks.append((self.step_start_ms, corrected_ms))
         return sent
-
-    def _retract(self, records: Sequence[WalRecord]) -> None:
-        writes = {(shard, version) for record in records for shard, _, version, *_ in written_rows(record)}
-        committed = {write for write in writes if self.primary.group_of_committed(*write)}
-        super()._retract(records)
-        self.retracted |= {write for write in committed if not self.primary.group_of_committed(*write)}
 
     def _end_quiet_step(self, kind: int) -> list[tuple[Address, bytes]]:
         self.state.counters[QUIET_STEPS] += 1

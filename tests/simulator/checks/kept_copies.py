@@ -42,6 +42,8 @@ class CopyChecker:
         self._commits = commits
         self._copies: dict[int, dict[int, int]] = {}
         """Boot id -> `complete_copies` after its last step."""
+        self._logged: dict[int, dict[int, int]] = {}
+        """Boot id -> those of its copies that it has had ever since it last had logged all its records."""
         self._last_held: dict[int, dict[int, int]] = {}
         """Boot id -> the position of the last complete copy that it has had of each shard."""
         self._contents: dict[tuple[int, int], dict[Any, int]] = {}
@@ -72,7 +74,7 @@ class CopyChecker:
 
     def check_restart(self, process: NodeProcess, previous: NodeProcess) -> None:
         """Check that a node whose disk has lost nothing starts with the copies that it had there."""
-        had = self._copies.get(previous.boot, {})
+        had = self._logged.get(previous.boot, {})
         has = complete_copies(process.core)
         # A copy that is set aside while the WAL has failed is kept in memory only.
         in_memory = {shard for shard, copy in previous.core.state.storage.stale.copies.items() if copy.memory}
@@ -87,6 +89,9 @@ class CopyChecker:
         core = process.core
         had = self._copies.get(process.boot, {})
         has = self._copies[process.boot] = complete_copies(core)
+        if process.wal is not None:
+            kept = has if process.wal.has_logged_all else self._logged.get(process.boot, {})
+            self._logged[process.boot] = {shard: position for shard, position in kept.items() if shard in has}
         if has != had:
             self._last_held.setdefault(process.boot, {}).update(has)
             for shard, position in had.items():

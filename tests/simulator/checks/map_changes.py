@@ -104,7 +104,7 @@ class MapChecker:
                 witnesses.append(node)
         if not witnesses:
             return False  # the lost change has had no effect
-        return not any(node.alive or node.drive is not None for node in witnesses)
+        return not any(node.alive or node.sim.has_drives for node in witnesses)
 
     def _check_new_cluster(self, old: ShardMap, new: ShardMap) -> None:
         """Check that no replica of the former cluster is alive."""

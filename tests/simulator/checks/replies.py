@@ -165,7 +165,7 @@ class ReplyChecker:
                     "under-replicated",
                     f"{core.name} acknowledged a write to shard {shard}, which has too few in-sync replicas",
                 )
-            if request.writes:
+            if request.writes and same_map:
                 self._commits.check_logged(core, shard, version)
             if not batch:
                 self._shown.append((shard, version))

@@ -6,6 +6,7 @@
 - `rare_schedules`: directed schedules for situations that random faults rarely produce.
 - `backups`: restores of the manager and of nodes from older copies.
 - `full_disks`: another program that fills and frees the disks of nodes.
+- `slow_disks`: disks that are slow, stall, or fail.
 - `planned_stops`: nodes that are asked to stop, and return.
 - `forged_frames`: frames from a client that pretends to be a member.
 

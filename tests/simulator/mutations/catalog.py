@@ -75,9 +75,9 @@ from zkv.core.node.storage.store import Store
 from zkv.core.node.storage.suffixes import Chains
 from zkv.core.node.storage.tails import Tails
 from zkv.core.node.storage.timing_wheel import TimingWheel
+from zkv.core.node.storage.wal_buffer import WalBuffer
 from zkv.core.node.storage.watch_history import History, Track
 from zkv.core.node.waits.watch import Poll, Watches
-from zkv.core.node.wal.port import WalPort
 from zkv.core.node.wal.recovery import RecoveredShards
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
@@ -959,7 +959,7 @@ def rule_34_quiet_step_not_logged(patch: Patch) -> None:
     """A node leaves the writes of a quiet step out of its WAL."""
 
     def end_quiet_step(self: Node, kind: int) -> Any:
-        self.state.wal.take()
+        self.state.wal.records.clear()
         return original(self, kind)
 
     original = patch.set(Node, "_end_quiet_step", end_quiet_step)
@@ -1142,14 +1142,8 @@ def rule_34_replay_forgets_results(patch: Patch) -> None:
 
 @disk_mutation
 def rule_34_replies_before_wal_records(patch: Patch) -> None:
-    """A node writes the WAL records of a step one step late, after the replies have been sent."""
-    original = patch.set(WalPort, "take_records", None)
-
-    def take_records(self: WalPort) -> bytes | None:
-        self.state.wal.records, self.held = getattr(self, "held", []), self.state.wal.records  # type: ignore[attr-defined]
-        return original(self)  # type: ignore[no-any-return]
-
-    patch.set(WalPort, "take_records", take_records)
+    """A node commits and acknowledges writes without waiting for its WAL."""
+    patch.set(WalBuffer, "may_promise", lambda self, append: True)
 
 
 @disk_mutation

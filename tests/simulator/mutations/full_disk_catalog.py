@@ -1,4 +1,4 @@
-"""Mutations that break the safety rules of full and failed disks (SAFETY 70, 71)."""
+"""Mutations that break the safety rules of slow, full and failed disks (SAFETY 34, 70, 71)."""
 
 from __future__ import annotations
 
@@ -6,21 +6,48 @@ from tests.simulator.mutations.catalog import disk_mutation
 from tests.simulator.mutations.patch import Patch
 from zkv.core.manager.membership import disk_reports
 from zkv.core.node.copy_keeper import CopyKeeper
+from zkv.core.node.replication.commits import Commits
+from zkv.core.node.replication.held_replies import HeldReplies
 from zkv.core.node.replication.primary import Primary
+from zkv.core.node.replication.promises import Promises
+from zkv.core.node.replication.takeover import Takeovers
 from zkv.core.node.storage.unlogged import UnloggedKeys
-from zkv.core.node.wal.port import WalPort
 
 
 @disk_mutation
-def rule_70_reply_of_unlogged_step_sent(patch: Patch) -> None:
-    """A node sends the frames of the step whose records have found no room."""
-    patch.set(WalPort, "sendable", lambda self, frames: frames)
+def rule_34_primary_commits_before_its_sync(patch: Patch) -> None:
+    """A primary commits a batch when the backups have it, although its own disk has not."""
+    patch.set(Commits, "_is_logged", lambda self, group, append: group.copies > 0)
 
 
 @disk_mutation
-def rule_70_unlogged_write_stays_committed(patch: Patch) -> None:
-    """A sole replica lets clients read a write that waits for room in its WAL."""
-    patch.set(Primary, "retract", lambda self, unlogged: None)
+def rule_34_backup_promises_before_its_sync(patch: Patch) -> None:
+    """A backup sends its acknowledgements and tails at once."""
+    patch.set(Promises, "make", lambda self, subject, send: send())
+
+
+@disk_mutation
+def rule_34_activation_before_the_sync(patch: Patch) -> None:
+    """A new primary serves the reconciled entries before it has logged them."""
+    patch.set(Takeovers, "_is_logged", lambda self, takeover: True)
+
+
+@disk_mutation
+def rule_34_early_acknowledgement_before_the_sync(patch: Patch) -> None:
+    """A write with `ack="primary"` is acknowledged before the primary has logged it."""
+    patch.set(HeldReplies, "hold_until_logged", lambda self, reply: None)
+
+
+@disk_mutation
+def rule_70_replica_without_a_disk_counted(patch: Patch) -> None:
+    """A primary counts the replicas whose disks have failed."""
+    patch.set(Primary, "copies_among", lambda self, replicas: len(replicas))
+
+
+@disk_mutation
+def rule_70_commit_under_an_older_map(patch: Patch) -> None:
+    """A primary counts an acknowledgement although it lacks the map that lists its sender without a disk."""
+    patch.set(Commits, "require_map", lambda self, version: None)
 
 
 @disk_mutation

@@ -1,8 +1,9 @@
 """A simulation run in which all nodes repeatedly crash at once (a *full stop*) and recover from their disks.
 
 The usual faults continue, also during recovery. If the manager crashes with the nodes, some of their machines may lose
-power too, so that their disks lack the last appends. As long as one replica of each shard has everything, no write may
-be lost. At the end, when all nodes have restarted, every key must be readable.
+power too, so that their disks lack the unsynced appends. With the durability "disk" that may happen to all of them, and
+otherwise one replica of each shard keeps everything. No write may be lost. At the end, when all nodes have restarted,
+every key must be readable.
 
 Managers and nodes are also restored from backups (`tests.simulator.faults.backups`). Some runs have a *long outage*, in
 which a restored manager runs alone for long enough to start a timeline of its own before the nodes return.
@@ -289,10 +290,17 @@ class DiskPart(Part):
         self._schedule_full_stop()
 
     def _cut_power(self, names: list[str]) -> None:
-        """Discard the last unsynced appends on some disks, but leave one replica of each shard intact."""
+        """Discard the last unsynced appends on some disks, but leave each shard a replica with all commits."""
         sim = self.sim
         rng = self.rng
         assert sim.drives is not None
+        if sim.durability == "disk":
+            for name in names:
+                drive = sim.drives[name]
+                sim.counters["unsynced appends lost"] += len(drive) > sim.nodes[name].synced
+                drive.lose(sim.nodes[name].synced)
+            sim.counters["power failures"] += 1
+            return
         spared: set[int] = set()
         for shard in sim.map.shards:
             spared.add(rng.choice(self.backups.intact(shard.replicas) or shard.replicas))

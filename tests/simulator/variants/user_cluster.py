@@ -38,7 +38,7 @@ class UserCluster(OperatedCluster):
         return process
 
     def from_node(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
-        if process.drive is not None and process.core.users.table.digest:
+        if self.has_drives and process.core.users.table.digest:
             self.users_files[process.name] = process.core.map.cluster, process.core.users.table
         super().from_node(process, address, frame)
 

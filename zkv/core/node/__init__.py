@@ -55,7 +55,7 @@ A write passes through these modules in order:
    the shards and recognises a retry, and `serving.executor` executes the operations. `fast_path` replaces all of these
    for most requests that hold one write and are not retries.
 2. `Storage.apply` updates the store and queues a WAL record. The runtime fetches the records through `wal.port`, and
-   appends them to the WAL (`zkv.runtime.wal.writer`) before it sends any frame.
+   appends them to the WAL (`zkv.runtime.wal`). The write is not committed before that has ended.
 3. `replication.primary` sends the write to the backups, and `replication.backup` applies it there.
 4. `replication.primary` acknowledges the write to the client once every in-sync replica has it. With
    `ack="primary"`, the reply normally does not wait for the backups (see `replication.read_leases`).

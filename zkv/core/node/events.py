@@ -18,8 +18,6 @@ class DiskReport(NamedTuple):
     """Empty if the WAL is healthy, otherwise one of the states in `zkv.core.disk_room`."""
     is_full: bool = False
     """Whether the disk is nearly full."""
-    is_marked: bool = False
-    """Whether the data directory has the marker that tells a later boot that the WAL is incomplete."""
     synced_appends: int = 0
     """Number of WAL appends that have been synced."""
     is_compaction_behind: bool = False
@@ -33,6 +31,13 @@ class DiskReport(NamedTuple):
     """Whether even deletes must wait for the room that compaction is making."""
     write_bytes: int | None = None
     """How much can be written before the disk is full."""
+
+
+class Logged(NamedTuple):
+    """More appends have been synced, or with the durability "process", written (SAFETY 34)."""
+
+    appends: int
+    """Their total number."""
 
 
 class ValuesRead(NamedTuple):
@@ -66,4 +71,4 @@ class DirectChanged(NamedTuple):
     is_up: bool
 
 
-Event = DiskReport | ValuesRead | ProcessStats | ManagerChanged | DirectChanged | StopRequested
+Event = DiskReport | Logged | ValuesRead | ProcessStats | ManagerChanged | DirectChanged | StopRequested

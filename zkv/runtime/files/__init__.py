@@ -3,6 +3,7 @@
 Modules:
     atomic          atomic and durable replacement of a file
     directories     durable creation of a private directory
+    disk_thread     does the disk work of an event loop in another thread
     disk_watchdog   logs writes that hang or are slow
     lock            exclusive file locks
     local_managers  the records from which programs learn the secret of a local cluster

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
 from math import inf
 from typing import Final
 
@@ -57,15 +56,13 @@ class DiskWatchdog:
         self.event_loop = DiskTimer()
         """Times the syncs of the event loop."""
         self.writes = DiskTimer()
-        """Times its writes, which the page cache keeps fast for a while even if syncs are slow."""
+        """Times the writes and syncs that a thread makes for it."""
         self.background = DiskTimer()
         """Times the syncs of another thread."""
         self.checks = DiskTimer()
         """Times the inspection of files."""
         self.slow_ms = 0
         """For how long the disk has been slow without interruption, or 0 if it is not."""
-        self.on_blocked: Callable[[int], None] | None = None
-        """Is called in the watchdog's thread with `slow_ms`, once a second while the disk blocks the event loop."""
         self._is_closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="disk-watchdog", daemon=True)
 
@@ -93,8 +90,6 @@ class DiskWatchdog:
                 "the disk of %s has been slow for %d s (%s): %s",
                 *(self._subject, self.slow_ms // 1000, state, self._consequence),
             )
-        if self.on_blocked is not None and (self.event_loop.hangs(time_ms) or self.writes.hangs(time_ms)):
-            self.on_blocked(self.slow_ms)
 
     def close(self) -> None:
         """Stop the thread."""

@@ -78,7 +78,7 @@ class UsersFile:
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / FILE_NAME
-        self._table: UserTable | None = None
+        self.table: UserTable | None = None
         """The table of the last attempt to write."""
         self._has_failed = False
         self._check_ms = -inf
@@ -88,16 +88,20 @@ class UsersFile:
         owner, table = read_users(self._path.parent)
         return table if owner == cluster else UserTable()
 
-    def store(self, cluster: int, table: UserTable, now_ms: float) -> None:
-        """Write the table if the file lacks it. Call this after each step, before its frames are sent."""
+    def is_due(self, table: UserTable, now_ms: float) -> bool:
+        """Return whether the table must be passed to `store`, because it is new or the file is due for a check."""
         if not table.digest:  # the table has never been changed
-            return
-        if table is self._table and now_ms < self._check_ms:
+            return False
+        return table is not self.table or now_ms >= self._check_ms
+
+    def store(self, cluster: int, table: UserTable, now_ms: float) -> None:
+        """Write the table if the file lacks it. This waits for the disk."""
+        if not self.is_due(table, now_ms):
             return
         self._check_ms = now_ms + CHECK_MS
         try:
-            if table is not self._table or self._has_failed or not self._path.exists():
-                self._table = table
+            if table is not self.table or self._has_failed or not self._path.exists():
+                self.table = table
                 write_atomically(self._path, _content_of(cluster, table))
                 self._has_failed = False
         except OSError as problem:

@@ -1,10 +1,11 @@
 """The write-ahead log (WAL) of a node, and its data directory.
 
 The core encodes the changes of each step as WAL records. The node's event loop (`zkv.runtime.node.server`) passes them
-to `maintenance.Maintenance.append_step` before it sends the step's frames. With durability "disk", that also syncs
+to `maintenance.Maintenance.append_step`, and another thread writes them. With durability "disk", that thread also syncs
 them; otherwise a background thread of the writer syncs once a second.
 
     writer            appends to the WAL, syncs it, and rolls and retires segments
+    write_queue       runs the calls of the writer beside the event loop
     segments          the on-disk format, and reading a WAL for replay
     directory         names and checks the files of a running node
     directory_lock    claims the directory for one node

@@ -17,7 +17,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -26,6 +27,7 @@ from zkv.core.node.storage.wal_records import EntryRow, entries_in
 from zkv.core.node.wal.port import WalPort
 from zkv.runtime.wal import writer
 from zkv.runtime.wal.segments import WalDamaged
+from zkv.runtime.wal.write_queue import WriteQueue
 from zkv.runtime.wal.writer import WalWriter
 
 logger = logging.getLogger("zkv.node")
@@ -40,6 +42,8 @@ LONG_STEP_S: Final = 0.05
 """The budget for making up for the writes of one step while compaction is behind."""
 BATCH_BYTES: Final = 32 * 1024
 """Short records are compacted in batches of up to this size."""
+QUEUED_BYTES: Final = 4 * 1024 * 1024
+"""Compaction and rewrites wait for the disk while this much is queued for it."""
 SEGMENTS_SPARE: Final = 8
 """More short segments than this also start compaction. Each restart leaves one, and must read all their headers."""
 CHECK_MS: Final = 1000.0
@@ -54,9 +58,8 @@ STUCK_S: Final = 2.0
 class Compactor:
     """Compacts the WAL of one node."""
 
-    def __init__(self, wal: WalWriter, node: WalPort, append: Callable[[], object]) -> None:
-        """`append` appends the records that the node has queued."""
-        self._append = append
+    def __init__(self, wal: WalWriter, node: WalPort, queue: WriteQueue) -> None:
+        self._queue = queue
         self._wal = wal
         self._node = node
         self._work: Iterator[None] | None = None
@@ -93,7 +96,7 @@ class Compactor:
     @property
     def is_busy(self) -> bool:
         """Whether the next step should follow without a wait."""
-        if self._work is None or self.is_waiting:
+        if self._work is None or self.is_waiting or self._queue.is_awaited:
             return False
         return self._is_urgent or self._node.compaction_pace.is_due
 
@@ -144,7 +147,7 @@ class Compactor:
             if self._owed_bytes <= 0 or now_s >= until_s:
                 break
             # An append that pauses or fails the WAL leads to `abandon`, which drops the work.
-            if self.is_waiting or self._work is None:
+            if self.is_waiting or self._queue.is_awaited or self._work is None:
                 break
         else:
             self._work = None
@@ -175,10 +178,10 @@ class Compactor:
     def _compact_segments(self) -> Iterator[None]:
         """Compact segments for as long as compaction is due, yielding wherever the work can be paused."""
         wal = self._wal
-        node = self._node
         while wal.failure is None and self._is_due():
             if not wal.segments.finished or wal.segments.active == self._pass_end:
-                wal.roll(node.segment_header())
+                self._queue.roll()
+                yield from self._queue.until_done()
             if not wal.segments.finished:
                 return  # there is no room for a header
             yield from self.compact_oldest()
@@ -199,13 +202,17 @@ class Compactor:
             for entries in entries_in(bodies):
                 yield from self._wait_for_room(entries)
                 node.compact(entries)
-                self._append()
-                yield
+                yield from self.append(both_reserves=True)
             self._owed_bytes -= sum(map(len, bodies))
-        if wal.failure is None:
-            node.on_segments_dropped(number + 1)
-            wal.retire(number + 1)
+        yield from self._queue.retire(number + 1, partial(wal.retire, number + 1))
         yield
+
+    def append(self, *, both_reserves: bool) -> Iterator[None]:
+        """Queue the node's records, and yield until more may follow. If room is short, they are written first."""
+        self._queue.append(both_reserves=both_reserves)
+        yield
+        if self._queue.bytes >= QUEUED_BYTES or self._wal.room.is_short:
+            yield from self._queue.until_done()
 
     def _wait_for_room(self, entries: Sequence[EntryRow]) -> Iterator[None]:
         has_warned = False

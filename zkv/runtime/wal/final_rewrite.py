@@ -55,9 +55,9 @@ def _append_entries(wal: WalWriter, node: WalPort, until_s: float) -> bool:
     """Append the node's entries, and return whether the WAL has received all of them."""
     with suppress(NoRoom):
         for _ in node.rewrite():
-            records = node.take_records()
-            if records:
-                wal.append(records, node.segment_header)
+            append = node.take_append()
+            if append is not None:
+                wal.append(append.body, node.segment_header)
             if wal.failure is not None or time.monotonic() >= until_s:
                 return False
         return True

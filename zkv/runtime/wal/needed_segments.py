@@ -16,8 +16,9 @@ from zkv.runtime.wal.directory_lock import close_all
 class NeededSegments:
     """The *finished* segments of one WAL, and the *active* one, to which records are appended.
 
-    The event loop makes all changes, except that a sync takes over `unsynced`. It holds `lock` while the list changes,
-    but not while `active_bytes` grows. Other threads hold `lock` to read.
+    The writing thread makes all changes, except that a sync takes over `unsynced`. It holds `lock` while the list
+    changes, but not while `active_bytes` grows. The background thread holds `lock` to read. The event loop does not
+    take it, because its holder may be waiting for the disk.
     """
 
     def __init__(self, directory: Path, sizes: dict[int, int]) -> None:
@@ -35,22 +36,25 @@ class NeededSegments:
         """Descriptors of finished segments that are not synced yet."""
         self._pinned: dict[int, int] | None = None
         """A read descriptor for each segment, or None until `pin` is called."""
+        self._pin_lock = threading.Lock()
+        """Held while such a descriptor is duplicated or removed."""
 
     def oldest(self) -> int:
-        """Return the number of the oldest segment. Other threads than the event loop must hold `lock`."""
-        if not self.finished:
-            return self.active
-        number, _ = self.finished[0]
+        """Return the number of the oldest segment."""
+        active = self.active  # first, because a segment is listed as finished before the next one becomes active
+        try:
+            number, _ = self.finished[0]
+        except IndexError:
+            return active
         return number
 
     def size(self) -> int:
-        """Return the total size of the segments. Other threads than the event loop must hold `lock`."""
-        return self.active_bytes + sum(size for _, size in self.finished)
+        """Return the total size of the segments. Without `lock`, it may count one that is being finished twice."""
+        return self.active_bytes + sum(size for _, size in self.finished.copy())
 
     def largest_bytes(self) -> int:
         """Return the size of the largest segment."""
-        with self.lock:
-            return max([self.active_bytes, *(size for _, size in self.finished)])
+        return max([self.active_bytes, *(size for _, size in self.finished.copy())])
 
     def follow_finished(self) -> None:
         """Make the last segment of earlier runs, if there is one, the predecessor of the next segment."""
@@ -90,7 +94,14 @@ class NeededSegments:
             number, size = self.finished.popleft()
             yield number, size
             if self._pinned is not None:
-                close_all(self._pinned.pop(number, -1))
+                with self._pin_lock:
+                    fd = self._pinned.pop(number, -1)
+                close_all(fd)
+
+    @property
+    def is_pinned(self) -> bool:
+        """Whether `pin` has been called."""
+        return self._pinned is not None
 
     def pin(self) -> None:
         """Keep every segment open from now on, so that its values stay readable if its file is deleted."""
@@ -108,7 +119,7 @@ class NeededSegments:
 
     def open_segment(self, number: int) -> int:
         """Return a new descriptor for reading a segment. May be called from any thread. Raises OSError."""
-        with self.lock:
+        with self._pin_lock:
             if self._pinned is not None and number in self._pinned:
                 return os.dup(self._pinned[number])
         return layout.open_segment(self._directory, number)

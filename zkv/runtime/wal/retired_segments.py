@@ -30,7 +30,7 @@ class RetiredSegment(NamedTuple):
 
 
 class RetiredSegments:
-    """The retired segments of one WAL. The event loop adds them. It and the background thread delete them."""
+    """The retired segments of one WAL. The writing thread adds them. It and the background thread delete them."""
 
     def __init__(self, directory: WalDirectory, extent: ExtentFile, lock: threading.Lock) -> None:
         """`lock` is that of the `NeededSegments`."""
@@ -48,6 +48,10 @@ class RetiredSegments:
         """Retire a segment, and with `keep`, keep it for `RETIRED_S`. Hold the lock once the sync thread runs."""
         kept_s = RETIRED_S if keep else 0.0
         self._segments.append(RetiredSegment(number, size, time.monotonic() + kept_s))
+
+    def hold(self, held: frozenset[range]) -> None:
+        """Keep these segments of stale copies, instead of the former ones."""
+        self.held = held
 
     def deletable(self) -> list[RetiredSegment]:
         """Return the segments that neither a restart nor a stale copy needs. This takes no lock."""

@@ -1,8 +1,8 @@
 """Write and sync a node's WAL, so that the node can recover its data after a restart.
 
 `WalWriter.append` writes the records of one step, and `WalWriter._sync` flushes them to disk. Written records survive a
-process crash at once, and a power failure after they are synced. With durability "disk", the node syncs after each
-append. In addition, a background thread syncs every second, checks that the files still exist, and records the
+process crash at once, and a power failure after they are synced. With durability "disk", each round of appends ends
+with a sync. In addition, a background thread syncs every second, checks that the files still exist, and records the
 *extent*: the first segment that is needed and the point up to which the WAL is synced (like Kafka's recovery point).
 
 The WAL is append-only and its index is in memory, as in Bitcask (Sheehy and Smith, 2010). `zkv.runtime.wal.segments`
@@ -10,8 +10,9 @@ defines the files. Each segment starts with a header, so older segments are need
 `zkv.runtime.wal.compaction` can retire them. `zkv.runtime.wal.retired_segments` keeps those for file backups and stale
 copies (SAFETY 67).
 
-Only the event loop appends, rolls and retires. Both it and the background thread sync, measure and set `failure`. A
-thread that needs several locks takes `_files_lock`, `_sync_lock` and `segments.lock` in that order.
+Only the *writing thread* appends, rolls and retires. While the node runs, that is the thread of
+`zkv.runtime.wal.write_queue`. Both it and the background thread sync, measure and set `failure`. A thread that needs
+several locks takes `_files_lock`, `_sync_lock` and `segments.lock` in that order. The event loop takes none of them.
 
 A sync that hangs raises no error, so a `DiskWatchdog` times the appends and the background syncs.
 
@@ -75,7 +76,7 @@ RETIRED_BYTES: Final = 64 * SEGMENT_BYTES
 """Retired segments are also limited to this total size, or to the size of the WAL if that is larger."""
 _IF_SLOW: Final = {
     "process": "a power failure can lose more than the last second of writes, and a stop waits for the disk",
-    "disk": "the node serves nothing while it waits for a sync, and cannot stop after SIGTERM or a drain until then",
+    "disk": "writes wait until other replicas continue without this disk, and a stop waits for it",
 }
 """What a slow disk means, by durability."""
 
@@ -120,13 +121,16 @@ class WalWriter:
         """(segment, bytes) up to which the WAL is on disk."""
         self._appended = self.synced_appends = 0
         """Number of calls to `append`, and how many of them have been synced."""
+        self._written_appends = 0
+        """How many of them have been written, without a gap."""
+        self._is_roll_claimed = False
         self.failure: str | None = None
         """Why the WAL cannot be written at present, or None if it can."""
         self.reserves = WalReserves(self.path)
         self.room = Room()
         """What the free space allowed when it was last measured."""
         self._unmeasured_bytes = 0
-        self._rewritten_from = 0
+        self.rewritten_from = 0
         """The segment with which the last rewrite began."""
         self._lacks_entries = False
         """Whether that rewrite is unfinished. `synced_appends` does not advance until it is finished."""
@@ -139,8 +143,15 @@ class WalWriter:
     def unmark_copy(self) -> None:
         """Record that the node has no inherited shards left (SAFETY 36). An I/O error sets `failure`."""
         self.is_copy = False
-        with self.watchdog.event_loop, self._catch_io_errors():
+        with self._catch_io_errors():
             self._lock.sign(is_copy=self.is_copy)
+
+    @property
+    def logged_appends(self) -> int:
+        """The number of appends that are as durable as `durability` demands (SAFETY 34)."""
+        if self.durability == "disk":
+            return self.synced_appends
+        return max(self._written_appends, self.synced_appends)
 
     def free_bytes(self) -> int:
         """Return the free space of the disk, or 0 if a quota is used up. An I/O error sets `failure`."""
@@ -155,6 +166,10 @@ class WalWriter:
         largest = self.segments.largest_bytes()
         self._unmeasured_bytes = 0
         self.reserves.refill(largest, leave_bytes)
+        self.update_room()
+
+    def update_room(self) -> None:
+        """Update `room` without writing anything."""
         self.room = LEAVE_FREE.room(self.free_bytes(), self.reserves.appends.bytes)
 
     def has_room(self, size: int, *, both_reserves: bool) -> bool:
@@ -225,33 +240,43 @@ class WalWriter:
         self._syncer.start()
 
     def append(
-        self, records: bytes, header: Callable[[], bytes], *, both_reserves: bool = False
+        self, records: bytes, header: Callable[[], bytes] | None = None, *, both_reserves: bool = False
     ) -> tuple[int, int] | None:
-        """Write the records of one step, and return their location as (segment, offset), or None if the WAL has failed.
+        """Write some records, and return their location as (segment, offset), or None if the WAL has failed.
 
-        `header` is called if a new segment must be started.
+        `header` is called if a new segment must be started. Without it, the caller does that; see `claim_roll`.
         Raises NoRoom. Only with `both_reserves` may the records use the reserve for compaction.
         """
         location = self.segments.active, self.segments.active_bytes + RECORD_HEADER.size
         if self.failure is None:
             try:
-                with self.watchdog.writes:
-                    self._write(framed(records), both_reserves=both_reserves)
-                    if self._unmeasured_bytes >= MEASURE_BYTES:
-                        self.measure()
+                self._write(framed(records), both_reserves=both_reserves)
+                if self._unmeasured_bytes >= MEASURE_BYTES:
+                    self.measure()
             except NoRoom:
                 raise
             except OSError as error:
                 self.fail(_reason(error))
         self._appended += 1
-        if self.segments.active_bytes >= self._roll_at and self.failure is None:
+        if self.failure is None and not self._lacks_entries:
+            self._written_appends = self._appended
+        if header is not None and self.claim_roll(0):
             self.roll(header())
         return location if self.failure is None else None
+
+    def claim_roll(self, queued_bytes: int) -> bool:
+        """Return whether the active segment will be full after `queued_bytes`. If so, a `roll` must follow."""
+        if self._is_roll_claimed or self.failure is not None:
+            return False
+        is_full = self.segments.active_bytes + queued_bytes >= self._roll_at
+        if is_full:
+            self._is_roll_claimed = True
+        return is_full
 
     def sync(self) -> None:
         """Flush all appends to disk before returning. An I/O error sets `failure`."""
         if self.failure is None:
-            with self.watchdog.event_loop, self._catch_io_errors():
+            with self._catch_io_errors():
                 self._sync()
 
     def request_sync(self) -> None:
@@ -260,8 +285,10 @@ class WalWriter:
 
     def roll(self, header: bytes) -> None:
         """Start a new segment with this header, unless there is no room for it. An I/O error sets `failure`."""
+        if self.failure is not None:
+            return
         self._roll_at = self.segments.active_bytes + MEASURE_BYTES  # the next attempt, if this one finds no room
-        with self.watchdog.writes, self._catch_io_errors():
+        with self._catch_io_errors():
             try:
                 self._roll(header)
             except NoRoom:
@@ -269,6 +296,7 @@ class WalWriter:
                 if self._overgrown != self.segments.active:
                     self._overgrown = self.segments.active
                     logger.warning("cannot start a new segment in %s: the disk has no space or no inodes", self.path)
+        self._is_roll_claimed = False
 
     def _roll(self, header: bytes) -> None:
         file = self.directory.file(self.segments.active + 1)
@@ -403,11 +431,11 @@ class WalWriter:
             written = os.fstat(self.segments.fd)
         with self.watchdog.checks:
             self.directory.check_files(active, written)
-        self.directory.check_sizes(needed, self._rewritten_from, self.watchdog)
+        self.directory.check_sizes(needed, self.rewritten_from, self.watchdog)
 
     def check(self) -> None:
         """Check the files and sync now, as the background thread does every second. An error sets `failure`."""
-        with self.watchdog.event_loop, self._files_lock, self._catch_io_errors():
+        with self._files_lock, self._catch_io_errors():
             if self.failure is None:
                 self._check_files()
                 self._sync_and_record()
@@ -445,14 +473,15 @@ class WalWriter:
 
     def mark_complete(self) -> None:
         """Remove the `incomplete` marker. An I/O error sets `failure`."""
-        self.is_incomplete = False
         with self._catch_io_errors():
             (self.path / INCOMPLETE).unlink(missing_ok=True)
             sync_path(self.path)
+        self.is_incomplete = False
 
-    def start_rewrite(self, header: bytes, needed_bytes: int) -> None:
+    def start_rewrite(self, header: bytes, needed_bytes: int, appends: int) -> None:
         """Start the segment from which all entries will be written again, and clear `failure`.
 
+        `appends` is the number of appends so far, including those that were dropped without a call of `append`.
         `finish_rewrite` retires the older segments. Raises OSError or UsageError if the directory is still not
         writable.
         """
@@ -471,22 +500,20 @@ class WalWriter:
             self._lock.sign(is_copy=self.is_copy)
             self.segments.abandon_active()
             self._roll(header)
-            self._rewritten_from = self.segments.active
+            self.rewritten_from = self.segments.active
             self._lacks_entries = True
+            self._appended = appends
+            self._is_roll_claimed = False
             self._extent.forget()
             self.failure = None
         with self._files_lock, self._catch_io_errors():
             self._sync_and_record()
 
     def finish_rewrite(self) -> None:
-        """Declare that all entries have been written again. `is_rewritten` becomes true once they are on disk."""
-        self.retire(self._rewritten_from, keep=False)
+        """Retire the segments from before the rewrite, and sync its entries. An I/O error sets `failure`."""
+        self.retire(self.rewritten_from, keep=False)
         self._lacks_entries = False
-
-    @property
-    def is_rewritten(self) -> bool:
-        """Whether the synced part of the WAL needs no segment from before the last rewrite."""
-        return self.failure is None and self._extent.recorded.first >= self._rewritten_from
+        self.check()
 
     # --- closing ------------------------------------------------------------------------------------------------------
 

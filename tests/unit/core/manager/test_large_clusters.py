@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.scenario.harness import take_records
 from tests.simulator import cluster as simulated
 from tests.unit.core.manager.harness import CLUSTER, ManagerHarness, boot_of
 from zkv.core.manager import outbox
@@ -61,7 +62,7 @@ def test_wal_stores_map_deltas_and_replay_restores_the_map() -> None:
         effects = harness.step([harness.frame(wire.JOIN, name, {"name": name, "endpoint": f"tcp://{name}:1"})])
         frames = [effect.frame for effect in effects if isinstance(effect, Send | Publish) and type(effect) is kind]
         node.step([(MANAGER, frame) for frame in frames], harness.now_ms)
-        written.append(node.wal.take_records() or b"")
+        written.append(take_records(node) or b"")
     assert len(written[1]) < 200 < len(written[0])
     again = Node("D", boot_of("D'"), "tcp://D:1", disk=True)
     again.wal.recover([(0, 0, body) for body in written], 0.0)

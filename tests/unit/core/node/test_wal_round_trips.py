@@ -39,10 +39,10 @@ class LoggedNode:
         self.appends.append((self.segment, 0, self.header))
 
     def flush(self, fails=False):
-        if body := self.wal.take_records():
+        if append := self.wal.take_append():
             if not fails:
-                self.appends.append((self.segment, 0, body))
-            self.wal.on_appended(None if fails else (self.segment, 0))
+                self.appends.append((self.segment, 0, append.body))
+            self.wal.on_appended(append, None if fails else (self.segment, 0))
 
     def finish(self, work):
         for _ in work:
@@ -135,16 +135,6 @@ def test_crash_during_a_repair_in_place_keeps_a_key_whose_last_write_was_not_log
     node.retire_old_segments(compacts=True)
     node.start(whole=False, is_incomplete=True)
     assert node.entries() == {"key": (2, "not logged", 0)}
-
-
-def test_records_that_waited_for_room_are_replayed_before_later_ones(node):
-    node.storage.apply(node.next_write("key", "old"))
-    node.wal.take_records()
-    node.wal.put_back()
-    node.put("other", "new")
-    node.start()
-    assert node.entries().keys() == {"key", "other"}
-    assert node.wal.recovered_positions()[0] == 2
 
 
 def test_result_of_an_operation_that_changed_nothing_survives_two_restarts(node):

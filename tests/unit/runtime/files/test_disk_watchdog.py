@@ -15,10 +15,9 @@ class Watched:
     """A watchdog without its thread, on a clock that the test advances."""
 
     def __init__(self, monkeypatch):
-        self.now_ms, self.longest_ms, self.blocked = 0.0, 0, []
+        self.now_ms, self.longest_ms = 0.0, 0
         monkeypatch.setattr(disk_watchdog, "now_ms", lambda: self.now_ms)
         self.watchdog = DiskWatchdog(logging.getLogger("zkv.node"), "the WAL", "writes are at risk")
-        self.watchdog.on_blocked = self.blocked.append
 
     def run(self, seconds):
         for _ in range(seconds):
@@ -40,7 +39,6 @@ def test_hang_is_logged_every_ten_seconds_and_when_it_ends(disk, caplog, timer):
         assert [record.levelname for record in caplog.records] == ["WARNING"] * 3
     disk.run(3)
     assert (disk.watchdog.slow_ms, caplog.records[-1].levelname) == (0, "INFO")
-    assert len(disk.blocked) == (0 if timer == "background" else 30)
 
 
 def test_slow_syncs_add_up_although_writes_are_fast(disk):

@@ -31,7 +31,7 @@ class StoppingNode:
         self.maintenance = Maintenance(self.wal, self.node.wal)
         for step in range(100):
             bench.put("P", [KEYS[step % 2]], [bytes(HISTORY_BYTES // 100)], watermark=step)
-            self.maintenance.append_step(lambda: None)
+            self.maintenance.append_step()
 
     def restart(self):
         """Check that a stop and a start preserve the node's state, and return the bytes that were replayed."""

@@ -312,7 +312,7 @@ def test_stop_during_a_rewrite_leaves_the_old_entries_marked_incomplete(start) -
     node = start()
     node.write(70)
     node.wal.fail("an error")
-    eventually(lambda: node.step() == "failed" and node.maintenance.is_busy, "the rewrite has begun")
+    eventually(lambda: node.step() == "failed" and node.wal.failure is None, "the rewrite has begun")
     assert node_directory.inspect(stopped(node)).is_incomplete
     assert replayed(node.path) == node.entries()
 

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.scenario.harness import Bench, apply_event, enable_wal
+from tests.scenario.harness import Bench, apply_event, enable_wal, take_records
 from tests.support.wording import raises
 from zkv.core.node.events import DiskReport
 from zkv.core.node.node import Node
@@ -268,7 +268,7 @@ def test_compaction_bounds_wal_size_and_keeps_all_entries(tmp_path: Path, monkey
         bench.put("P", [f"key{step % 40}"], [f"{step} " * 20], watermark=step)
         if step % 7 == 0:
             bench.delete("P", [f"key{(step + 3) % 40}"])
-        body = node.wal.take_records()
+        body = take_records(node)
         assert body is not None
         wal.append(body, node.wal.segment_header)
         compactor.step(len(body), 100.0 * step)
@@ -302,7 +302,7 @@ def test_compaction_keeps_up_with_small_writes(tmp_path: Path, monkeypatch: pyte
     for step in range(150):
         for number in islice(numbers, 10):
             bench.put("P", f"key{number % 200}", bytes(3000), watermark=number)
-        body = node.wal.take_records()
+        body = take_records(node)
         assert body is not None
         wal.append(body, node.wal.segment_header)
         compactor.step(len(body), 1000.0 * step)
@@ -340,7 +340,7 @@ def test_compaction_keeps_damaged_segment(tmp_path: Path, monkeypatch: pytest.Mo
     wal.begin(node.wal.segment_header())
     for _ in range(20):
         bench.put("P", "key1", "value" * 40)
-        wal.append(node.wal.take_records() or b"", node.wal.segment_header)
+        wal.append(take_records(node) or b"", node.wal.segment_header)
     first = tmp_path / "00000001.wal"
     with first.open("r+b") as file:  # in place, because a truncation would be detected first
         file.write(first.read_bytes().replace(b"valuevalue", b"valueVALUE", 1))
@@ -358,7 +358,7 @@ def test_segment_header_stays_small_across_restarts() -> None:
     enable_wal(node)
     for step in range(20):
         bench.put("P", [f"key{step}"], ["value"])
-    bodies = [node.wal.take_records() or b"", node.wal.segment_header()]
+    bodies = [take_records(node) or b"", node.wal.segment_header()]
     for start in range(1, 8):
         again = Node("P", node.boot + start, f"tcp://P:{start}", disk=True)
         again.wal.recover([(number, 0, body) for number, body in enumerate(bodies)], 0.0)
@@ -390,6 +390,6 @@ def test_recovery_remembers_boot_that_never_joined() -> None:
     second.wal.recover([(1, 0, first.wal.segment_header())], 0.0)
     records = [(2, 0, second.wal.segment_header())]
     second.step([(MANAGER, Bench(s="P", t="P")._welcome())], 0.0)
-    third.wal.recover([*records, (2, 1, second.wal.take_records() or b"")], 0.0)
+    third.wal.recover([*records, (2, 1, take_records(second) or b"")], 0.0)
     assert third.map.cluster
     assert third.wal.recovered.former_boots == {first.boot, second.boot}

@@ -2,6 +2,7 @@
 
 A primary acknowledges only what its own WAL holds, so the replica with the best disk should be the primary. A node
 whose WAL is paused holds up all its shards. The manager *excuses* it from logging if nodes with room log every shard.
+A hung WAL counts as a paused one here.
 """
 
 from __future__ import annotations

@@ -75,6 +75,7 @@ class PeerFrames:
         }
 
     def _on_ack(self, source: Address, header: wire.Header, frame: bytes) -> None:
+        self.acks.primary.commits.require_map(header.map_version)
         self.acks.on_ack(header.sender, read(Ack, frame))
 
     def _on_lease(self, source: Address, header: wire.Header, frame: bytes) -> None:

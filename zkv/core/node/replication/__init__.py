@@ -4,6 +4,7 @@
 - `commits`: advances the commit points as the backups acknowledge.
 - `held_replies`: holds the replies until their writes are committed and leases cover their shards.
 - `backup`: applies and acknowledges batches, and fences off old primaries.
+- `promises`: holds the acknowledgements and tails of a backup until its WAL has their entries.
 - `acks`: handles the backups' acknowledgements at the primary, and retransmits lost batches.
 - `groups`: the shards that share their backups, and therefore their batches and commit point.
 - `joined_steps`: joins the small steps of a transaction in a batch.

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from functools import partial
 from itertools import repeat
 from typing import Final, NamedTuple
 
@@ -20,6 +21,7 @@ from zkv.core.node.entries import StoredEntry
 from zkv.core.node.peers.streams import InStream
 from zkv.core.node.replication.catch_up import CatchUp
 from zkv.core.node.replication.pins import apply_watches, inherit_pins
+from zkv.core.node.replication.promises import Promises
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.store import FEW_ROWS
 from zkv.core.node.storage.suffixes import Name, expand, stored_bases
@@ -79,6 +81,7 @@ class Backup:
     def __init__(self, state: NodeState) -> None:
         self.state = state
         self.catch_up = CatchUp(state)
+        self.promises = Promises(state.wal)
         self._acks_due: dict[int, Address] = {}
         """Sender -> route, for the acknowledgements to send at the end of this step."""
         self._sent_tails: dict[int, _SentTail] = {}
@@ -395,17 +398,21 @@ class Backup:
             self.state.storage.import_sessions(part, ours)
 
     def send_acks(self) -> None:
-        """Send one cumulative acknowledgement, with all refusals, for each stream that had a batch in this step."""
-        state = self.state
+        """Acknowledge each stream that had a batch in this step, as soon as the WAL allows it (SAFETY 34)."""
+        incoming = self.state.peers.incoming
         for sender, route in self._acks_due.items():
-            stream = state.peers.incoming.get(sender)
-            if stream is None:  # the sender has left the cluster during this step
-                continue
-            if stream.gap or stream.refused:
-                state.outbox.send(route, Ack(stream.received, stream.gap, self.refusals(stream)))
-            else:
-                state.outbox.send_packed(route, wire.ACK, pack_plain_ack(stream.received))
+            stream = incoming.get(sender)
+            if stream is not None:  # otherwise the sender has left the cluster during this step
+                self.promises.make(sender, partial(self._send_ack, route, stream, stream.received))
         self._acks_due.clear()
+
+    def _send_ack(self, route: Address, stream: InStream, seq: int) -> None:
+        """Send a cumulative acknowledgement of the batches up to `seq`, with all refusals."""
+        outbox = self.state.outbox
+        if stream.gap or stream.refused:
+            outbox.send(route, Ack(seq, stream.gap, self.refusals(stream)))
+        else:
+            outbox.send_packed(route, wire.ACK, pack_plain_ack(seq))
 
     def refusals(self, stream: InStream) -> list[Refusal]:
         """Return the refusals that every acknowledgement repeats until the sender has the new map (SAFETY 6)."""
@@ -430,9 +437,8 @@ class Backup:
         tails = state.storage.tails_of(mine)
         entries = state.map.shards
         positions = state.storage.store.positions
-        state.outbox.send(
-            route, Tails([Tail(shard, entries[shard].epoch, positions[shard], tails[shard]) for shard in mine])
-        )
+        reply = Tails([Tail(shard, entries[shard].epoch, positions[shard], tails[shard]) for shard in mine])
+        self.promises.make((header.sender, *mine), partial(state.outbox.send, route, reply))
         rows = sum(map(len, tails.values()))
         if rows >= LONG_TAIL_ROWS:
             for shard in mine:

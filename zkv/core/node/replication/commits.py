@@ -1,8 +1,8 @@
 """Advance the commit points of a primary's groups and of its streams (SAFETY 5, 8, 17).
 
-A group commits its batches in order, each once all required receivers have acknowledged it. The commit point of a
-stream tells its receiver which tails it may release. While a shard is fenced, or after a group is dissolved, the
-streams' commit points are *deferred* until frames carry the new map version.
+A group commits its batches in order, each once all required receivers have acknowledged it and this node has logged it
+(SAFETY 34, 70). The commit point of a stream tells its receiver which tails it may release. While a shard is fenced, or
+after a group is dissolved, the streams' commit points are *deferred* until frames carry the new map version.
 """
 
 from __future__ import annotations
@@ -34,7 +34,19 @@ class Commits:
         self._deferred: list[tuple[int, int]] = []
         """(peer, sequence number) of the batches that streams may count as committed once the new map is installed."""
         self.is_held = False
-        """Whether a commit waits for this node's own WAL."""
+        """Whether a commit waits for this node's own WAL, or for a map that says which replicas have logged it."""
+        self._required_map = 0
+        """The newest map version under which a backup has sent an acknowledgement."""
+
+    def require_map(self, version: int) -> None:
+        """Record the map version of an acknowledgement, whose sender may have no disk in that map (SAFETY 70)."""
+        if self.state.wal.exists:
+            self._required_map = max(self._required_map, version)
+
+    @property
+    def knows_disks(self) -> bool:
+        """Whether this node's map shows which of the acknowledged batches their receivers have logged."""
+        return self.state.map.version >= self._required_map
 
     def on_ack(self, peer: int) -> None:
         """Commit the batches that were waiting only for the acknowledgement just received from `peer`."""
@@ -44,9 +56,6 @@ class Commits:
 
     def advance(self, group: ReplicaGroup) -> None:
         """Commit, in order, the batches that every required member has acknowledged, and reply (SAFETY 5, 8)."""
-        if self.state.wal.disk.holds_commits:  # the WAL lacks records; `resume` tries again (SAFETY 34)
-            self.is_held = True
-            return
         outgoing = self.state.peers.outgoing
         pending = group.pending
         streams = [outgoing[peer] for peer in group.receivers]
@@ -54,9 +63,12 @@ class Commits:
         needed = streams if required is None else [streams[index] for index in required]
         moved = False
         while pending:
-            counter, seqs = pending[0]
+            counter, seqs, append = pending[0]
             needed_seqs = seqs if required is None else [seqs[at] for at in required]
             if needed and not self._acked_by_all(needed, needed_seqs):
+                break
+            if not self._is_logged(group, append):
+                self.is_held = True  # `resume` tries again
                 break
             pending.popleft()
             moved = True
@@ -79,8 +91,12 @@ class Commits:
             _, reply = waiters.popleft()
             self._replies.resolve(reply)
 
+    def _is_logged(self, group: ReplicaGroup, append: int) -> bool:
+        """Return whether every replica with a disk has logged an acknowledged batch, and there is such a replica."""
+        return self.state.wal.may_promise(append) and group.copies > 0 and self.knows_disks
+
     def resume(self) -> None:
-        """Commit what has waited only for this node's WAL, if that wait is over."""
+        """Commit what has waited only for a WAL or a map, if that wait is over."""
         self.is_held = False
         for group in list(self._groups):
             if group.pending:
@@ -93,7 +109,7 @@ class Commits:
         """Stop waiting for the acknowledgements of a group that is dissolved."""
         if group.pending:
             self.uncommitted_groups -= 1
-        for _, seqs in group.pending:
+        for _, seqs, _ in group.pending:
             # Receivers must orphan these entries first, which they do when a header shows them the new map version.
             self._defer(zip(group.receivers, seqs, strict=True))
         group.pending.clear()

@@ -2,7 +2,8 @@
 
 The shards of a primary that have the same backups form a group. In each step, the group's writes become one batch,
 which is encoded once and sent in the stream to each receiver. The batch commits when all required receivers have
-acknowledged it. Each group has its own commit point, so a slow backup delays only the groups that it belongs to.
+acknowledged it, and the primary has logged it. Each group has its own commit point, so a slow backup delays only the
+groups that it belongs to.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ class ReplicaGroup:
         "changed",
         "committed",
         "committed_seqs",
+        "copies",
         "early_acked",
         "learners",
         "members",
@@ -59,8 +61,10 @@ class ReplicaGroup:
         """The counter up to which all of this primary's writes to the group are committed."""
         self.early_acked = 0
         """The counter of the newest write that was acknowledged early (SAFETY 27)."""
-        self.pending: deque[tuple[int, tuple[int, ...]]] = deque()
-        """(last counter, sequence number in each receiver's stream) of each uncommitted batch."""
+        self.pending: deque[tuple[int, tuple[int, ...], int]] = deque()
+        """(last counter, sequence number in each receiver's stream, own WAL append) of each uncommitted batch."""
+        self.copies = 0
+        """The number of in-sync replicas. If the primary has a WAL, only those with a disk count (SAFETY 70)."""
         self.waiters: deque[tuple[int, PendingReply]] = deque()
         """(counter, reply that waits for its commit), in counter order."""
         self.parts: list[Part] = []

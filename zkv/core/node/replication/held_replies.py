@@ -32,7 +32,9 @@ class HeldReplies:
         self.waiting: dict[PendingReply, None] = {}
         """Replies that wait for a commit or an activation. The dict serves as an ordered set."""
         self.unleased: dict[PendingReply, None] = {}
-        """Replies that are committed but wait for a lease or for enough in-sync replicas."""
+        """Replies that are committed but wait for a lease, for enough in-sync replicas, or for the WAL."""
+        self.early: dict[PendingReply, int] = {}
+        """The early acknowledgements whose writes this node has not logged yet, each with the number of its append."""
 
     def send(self, reply: PendingReply) -> None:
         """Send a reply whose versions are all committed, or hold it if its leases or epochs have lapsed (SAFETY 5)."""
@@ -45,11 +47,23 @@ class HeldReplies:
         may_send = self._served.covers(answered)
         if may_send and reply.writes:  # a shard may have lost replicas since the write was executed (SAFETY 27)
             may_send = not self._served.is_under_replicated(answered)
-        if may_send:
+        if may_send and reply not in self.early:
             self.unleased.pop(reply, None)
             self.state.outbox.send_reply(reply)
         else:
             self.unleased[reply] = None  # `retry_unleased` tries again after the next grant or map change
+
+    def hold_until_logged(self, reply: PendingReply) -> None:
+        """Make an early acknowledgement, which waits for no commit, wait for this node's WAL (SAFETY 34)."""
+        wal = self.state.wal
+        if not wal.may_promise(wal.last_append):
+            self.early[reply] = wal.last_append
+
+    def release_early(self) -> None:
+        """Send the early acknowledgements whose writes have been logged."""
+        wal = self.state.wal
+        self.early = {reply: append for reply, append in self.early.items() if not wal.may_promise(append)}
+        self.retry_unleased()
 
     def resolve(self, reply: PendingReply) -> None:
         """Record that `reply` no longer waits for one of its groups, and send it if it waits for nothing else."""

@@ -2,8 +2,8 @@
 
 This is where a write is acknowledged. An executor passes the write to `write`, and `Admission` passes its reply to
 `reply_after_commit`; the fast path calls both itself. At the end of the step, `flush` sends one batch per group. When
-the last backup acknowledges the batch, `Commits.advance` commits it, and `HeldReplies.send` checks the leases once
-more and sends the reply.
+the last backup has acknowledged the batch and this node has logged it, `Commits.advance` commits it, and
+`HeldReplies.send` checks the leases once more and sends the reply.
 
 A shard is *active* once `Takeovers` has reconciled it under its current epoch. The primary serves and writes only
 active shards.
@@ -183,8 +183,8 @@ class Primary:
         for group, positions in self._split_by_group(part.shards).items():
             assert group is not None, "writes must go to active shards"
             last = part.versions[positions[-1]] & wire.COUNTER_MASK
-            # A sole replica needs no acknowledgement, unless its WAL lacks records (SAFETY 34).
-            commits_at_once = not (group.members or self.state.wal.disk.holds_commits)
+            # A sole replica needs no acknowledgement, but must wait for its WAL (SAFETY 34).
+            commits_at_once = not (group.members or self.state.wal.exists)
             if commits_at_once:
                 group.committed = last
                 if not group.receivers:  # otherwise learners still need the write
@@ -272,11 +272,12 @@ class Primary:
                 parts = join_steps(group.parts)
             else:
                 parts = group.parts
-            packed = packed_parts(parts)
+            packed = packed_parts(parts) if group.receivers else b""
             if not group.pending:
                 self.commits.uncommitted_groups += 1
             seqs = tuple([state.peers.send_batch(peer, packed) for peer in group.receivers])
-            group.pending.append((self.counter, seqs))  # it commits all writes to the group up to this counter
+            # The batch commits all writes to the group up to this counter.
+            group.pending.append((self.counter, seqs, state.wal.last_append))
             if group.suffixes:
                 self._record_omitted(group)
             writes = [part for part in group.parts if type(part) is WritesPart]
@@ -287,7 +288,7 @@ class Primary:
                     state.peers.outgoing[peer].record_notice()  # so that such batches cannot starve the writes
             group.parts = []
             if not group.members:
-                self.commits.advance(group)  # a sole replica commits immediately
+                self.commits.advance(group)  # a sole replica waits for no acknowledgement
         self._dirty.clear()
 
     def _record_omitted(self, group: ReplicaGroup) -> None:
@@ -303,20 +304,6 @@ class Primary:
         group.suffixes.clear()
         for peer in group.receivers:
             self.state.peers.outgoing[peer].record_omitted(size)
-
-    def retract(self, unlogged: Iterable[tuple[int, int]]) -> None:
-        """Undo the commits of the last step's writes, given as (shard, version), because the WAL lacks them.
-
-        Only a sole replica commits before the append. No reply of that step is sent (SAFETY 34). The writes do not
-        return to the tail, because no later replica can lack them: a learner is reported only when it has acknowledged
-        the group's `committed_seqs`, which still cover them (SAFETY 22).
-        """
-        for shard, version in unlogged:
-            group = self.group_of_committed(shard, version)
-            if group is not None and version > self.bases[shard]:  # not from an earlier epoch
-                group.committed = version - self.bases[shard] - 1
-                self._dirty[group] = None  # the flush queues a batch whose commit covers these writes again
-        self.flush()
 
     # --- leases ----------------------------------------------------------------------------------------------------
 
@@ -488,17 +475,41 @@ class Primary:
             # accurate.
             self.counter = first_counter(state.clock.estimate(state.now_ms), state.map.version, entry.epoch)
         self.active.add(shard)
-        if len(entry.replicas) < state.settings.min_in_sync:
+        group.copies = self.copies_among(entry.replicas)
+        if self._is_thin(group):
             self._under_replicated.add(shard)
         self.term_start[shard] = term_start
         self.newest_term_start = max(self.newest_term_start, term_start)
 
     def apply_min_in_sync(self) -> None:
         """Judge the active shards by a changed `min_in_sync`, and send the replies that it no longer holds."""
-        needed = self.state.settings.min_in_sync
-        entries = self.state.map.shards
-        self._under_replicated = {shard for shard in self.active if len(entries[shard].replicas) < needed}
+        self._under_replicated = {shard for group in self.groups if self._is_thin(group) for shard in group.shards}
         self.replies.retry_unleased()
+
+    def copies_among(self, replicas: Sequence[int]) -> int:
+        """Return how many of these in-sync replicas count. With a WAL, those are the ones with a disk (SAFETY 70)."""
+        if not self.state.wal.exists:
+            return len(replicas)
+        members = self.state.map.members
+        return sum(boot in members and members[boot].disk for boot in replicas)
+
+    def _is_thin(self, group: ReplicaGroup) -> bool:
+        """Return whether a group has too few copies to accept a write."""
+        return group.copies < self.state.settings.min_in_sync
+
+    def count_copies(self) -> None:
+        """Count the copies of each group under a new map, which may list other members with a disk."""
+        for group in self.groups:
+            copies = self.copies_among((self.state.boot, *group.backups))
+            if copies == group.copies:
+                continue
+            group.copies = copies
+            if self._is_thin(group):
+                self._under_replicated |= group.shards
+            else:
+                self._under_replicated -= group.shards
+        if self.commits.is_held:
+            self.state.timer.request()
 
     def join(self, group: ReplicaGroup, learner: int) -> None:
         """Require the acknowledgements and grants of `learner` from now on (SAFETY 5, 11)."""

@@ -12,8 +12,9 @@ four phases, of which the first runs concurrently with the next two:
    so all positions denote prefixes of one history, and the longest contains the others.
 3. *Re-send* to each replica the entries that it lacks, in its stream, under the new epoch and with their original
    versions. Receivers skip entries at or below their position. No new entry is created before phase 4.
-4. *Activate* the shard once all replicas have acknowledged. Every reconciled entry is now committed, whatever its
-   version. If clients may have cached its keys, a new primary first waits for one more node lease (SAFETY 65).
+4. *Activate* the shard once all replicas have acknowledged and this node has logged its entries. Every reconciled entry
+   is now committed, whatever its version. If clients may have cached its keys, a new primary first waits for one more
+   node lease (SAFETY 65).
 
 Another epoch change restarts the takeover. This is the view change of Viewstamped Replication Revisited (Liskov &
 Cowling, 2012), with the manager's map in place of the vote.
@@ -59,7 +60,18 @@ RENEW_MS: Final = 1000.0
 class Takeover:
     """The takeover of one shard."""
 
-    __slots__ = ("caches_until_ms", "epoch", "lacking", "positions", "resent", "rows", "shard", "wait", "wait_until_ms")
+    __slots__ = (
+        "append",
+        "caches_until_ms",
+        "epoch",
+        "lacking",
+        "positions",
+        "resent",
+        "rows",
+        "shard",
+        "wait",
+        "wait_until_ms",
+    )
 
     def __init__(self, shard: int, entry: Shard, others: Iterable[int], wait: set[int], wait_until_ms: float) -> None:
         self.shard = shard
@@ -71,6 +83,8 @@ class Takeover:
         """Replica -> its tail. Cleared after reconciliation."""
         self.resent: dict[int, int] | None = None
         """Replica -> sequence number of the batch with its missing entries. None until all tails have arrived."""
+        self.append = 0
+        """The append of this node's WAL that has the last of the reconciled entries, and the map."""
         self.wait = wait
         """Members that may still hold a lease on this shard."""
         self.wait_until_ms = wait_until_ms
@@ -229,11 +243,15 @@ class Takeovers:
             # Reconcile once, when all tails have arrived and any adopted stale copy has been loaded (SAFETY 67).
             if takeover.resent is None and not takeover.lacking and takeover.shard not in loading:
                 self.reconcile(takeover)
+                takeover.append = self.state.wal.last_append
         self._send_lacking()
         ready = [
             takeover.shard
             for takeover in self.running.values()
-            if self._is_wait_over(takeover) and self._is_acked(takeover) and self.has_outlasted_caches(takeover)
+            if self._is_wait_over(takeover)
+            and self._is_acked(takeover)
+            and self.has_outlasted_caches(takeover)
+            and self._is_logged(takeover)
         ]
         if ready:
             self._activate(ready)
@@ -285,6 +303,16 @@ class Takeovers:
             return False
         outgoing = self.state.peers.outgoing
         return all(outgoing[peer].acked >= seq for peer, seq in takeover.resent.items())
+
+    def _is_logged(self, takeover: Takeover) -> bool:
+        """Return whether each replica with a disk, and at least one, has the reconciled entries (SAFETY 34, 70)."""
+        state = self.state
+        shard = takeover.shard
+        if not (state.wal.may_promise(takeover.append) and self.primary.commits.knows_disks):
+            return False
+        if self.primary.copies_among(state.map.shards[shard].replicas):
+            return True
+        return not state.storage.tails_of((shard,))[shard]  # the activation would commit nothing
 
     def _is_wait_over(self, takeover: Takeover) -> bool:
         """Return whether no former replica can still hold a lease."""

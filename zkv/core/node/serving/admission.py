@@ -173,7 +173,7 @@ class Admission:
         """
         reply.is_undecided = False
         disk = self.state.wal.disk
-        cannot_log = disk.refuses_writes or disk.awaits_compaction
+        cannot_log = disk.refuses_writes or disk.delays_writes
         if reply.writes and cannot_log and self.is_served(request):
             self._refuse_undurable(request, reply)
         else:
@@ -315,7 +315,7 @@ class Admission:
         if record is not None and record.of_shards(set(reply.shards)) is not None:
             self.refuse_attempt(request, reply, wire.MAYBE)
         elif not self.state.wal.disk.refuses_writes or _has_deletes(request) or self._expects_handover(reply):
-            # The client retries: compaction is making room, a delete must not get NO_ROOM, or a backup may take over.
+            # The client retries: the disk only delays writes, a delete must not get NO_ROOM, or a backup may take over.
             self.refuse_attempt(request, reply, wire.BUSY)
         else:
             details = limit_details(wire.NO_ROOM, self.memory)

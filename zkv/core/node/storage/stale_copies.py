@@ -10,7 +10,7 @@ a backfill therefore also ends the stale copy, and no crash can separate the two
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -81,12 +81,16 @@ class StaleCopies:
         if copy.last is None:
             self.has_open_ends = True
 
-    def on_appended(self, segment: int) -> None:
-        """Record the segment that has received the header which lists the newest copies."""
-        self.has_open_ends = False
-        for copy in self.copies.values():
+    def open_ends(self) -> list[StaleCopy]:
+        """Return the copies whose `last` is not known yet."""
+        return [copy for copy in self.copies.values() if copy.last is None]
+
+    def on_appended(self, segment: int, listed: Iterable[StaleCopy]) -> None:
+        """Record the segment that has received a header which lists these copies."""
+        for copy in listed:
             if copy.last is None:
                 copy.last = segment
+        self.has_open_ends = bool(self.open_ends())
 
     def on_dropped(self) -> None:
         """Record that an append has failed. The copies whose end it should have marked may lack entries."""

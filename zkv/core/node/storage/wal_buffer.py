@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from math import inf
 from typing import NamedTuple
 
 from zkv.core.node.storage.wal_records import WalRecord
@@ -20,12 +20,15 @@ class DiskStatus(NamedTuple):
     holds_commits: bool = False
     """Whether nothing may commit here, because the WAL lacks records and would still pass for complete (SAFETY 34)."""
     is_short: bool = False
-    awaits_compaction: bool = False
     """As in `DiskReport`."""
+    delays_writes: bool = False
+    """Whether new writes must wait, because the disk hangs or compaction is making room."""
+    is_exempt: bool = False
+    """Whether nothing waits for the WAL, because it lacks records and the map says so (SAFETY 34)."""
 
 
 class WalBuffer:
-    """The records to append to the WAL before the frames of the current step are sent."""
+    """The records that the runtime has not taken yet, and its progress with the earlier ones."""
 
     def __init__(self, *, exists: bool) -> None:
         self.exists = exists
@@ -44,7 +47,11 @@ class WalBuffer:
         self.is_compaction_behind = False
         """Whether batches and large requests wait for the compaction of the WAL."""
         self.appends = 0
-        """Number of WAL appends so far. Each step that produces records makes one append."""
+        """Number of WAL appends that the runtime has taken. Each has the records of one or more steps."""
+        self.logged_appends: float = 0 if exists else inf
+        """How many of them are as durable as the node's durability demands."""
+        self.stored_users: int | None = None
+        """The digest of the table of users that the runtime has stored, or None if it stores none."""
         self._synced = 0
         self._wants_sync = False
 
@@ -64,10 +71,17 @@ class WalBuffer:
         self.appends += 1
         return records
 
-    def put_back(self, records: Sequence[WalRecord]) -> None:
-        """Undo the last `take`."""
-        self.records[:0] = records
-        self.appends -= 1
+    @property
+    def last_append(self) -> int:
+        """The number of the append that has, or will have, the newest record."""
+        return self.appends + 1 if self.records else self.appends
+
+    def may_promise(self, append: int) -> bool:
+        """Return whether the node may commit or acknowledge what the appends up to this one contain (SAFETY 34)."""
+        disk = self.disk
+        if disk.holds_commits:
+            return False
+        return append <= self.logged_appends or disk.is_exempt
 
     def request_sync(self) -> int:
         """Have the next append synced without delay, and return its number."""

@@ -4,9 +4,9 @@ Most records are the replication parts by which the node changed its data, such 
 `Storage` that apply a part also queue it in the `WalBuffer`. The record types defined here describe boots, shard maps,
 positions and compacted entries.
 
-After each step, the runtime fetches the records with `WalPort.take_records` and appends them to the WAL as one unit
-(`zkv.runtime.wal`) before it sends any frame of that step. `recovery` replays them at the next start, and `rewrite`
-produces the records that compaction needs.
+The runtime fetches the records of one or more steps with `WalPort.take_append`, and appends them to the WAL as one unit
+(`zkv.runtime.wal`). `recovery` replays them at the next start, and `rewrite` produces the records that compaction
+needs.
 """
 
 from __future__ import annotations

@@ -1,16 +1,15 @@
-"""Decide what a node may do while its disk is full or has failed (SAFETY 34, 35, 70).
+"""Decide what a node may do while its disk is full, hangs or has failed (SAFETY 34, 35, 70).
 
 Two invariants hold while the WAL lacks records:
 
 - The node acknowledges no write to a client, and resumes that only when the map lists it with a disk again.
-- Nothing commits with this node's help until the WAL is *disqualified*, which prevents a later boot from presenting it
-  as up to date. Either of two durable facts disqualifies it: a marker in the data directory, or a shard map that lists
-  this member as having no disk.
+- Nothing commits with this node's help until the map lists it without a disk. That prevents a later boot from
+  presenting the WAL as up to date, and the primaries from counting it as a disk.
 """
 
 from __future__ import annotations
 
-from zkv.core.disk_room import FAILED, NOT_DURABLE, PAUSED
+from zkv.core.disk_room import FAILED, HUNG, NOT_DURABLE, PAUSED, WAITING
 from zkv.core.node.events import DiskReport
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.state import NodeState
@@ -22,7 +21,7 @@ class DiskHealth:
 
     def __init__(self) -> None:
         self.is_excused = False
-        """Whether the manager lets a paused WAL fall behind, because other replicas log all shards of this node."""
+        """Whether the manager lets a paused or hung WAL fall behind, because other replicas log all shards."""
         self._was_listed = False
         """Whether a map has listed this node with a disk since its WAL last failed."""
 
@@ -41,13 +40,14 @@ class DiskHealth:
         is_paused = trouble == PAUSED
         awaits_listing = wal.exists and member is not None and not member.disk  # the map lists this node without a disk
         refuses_writes = has_gaps or is_paused or awaits_listing
-        is_disqualified = report.is_marked or is_unlisted
-        # Nothing may commit while the WAL lacks records but a later boot would take it for complete (SAFETY 34).
-        holds_commits = is_paused or (has_gaps and not is_disqualified)
+        is_exempt = has_gaps and is_unlisted
+        # Nothing may commit while the WAL lacks records but others would take it for complete (SAFETY 34).
+        holds_commits = is_paused or (has_gaps and not is_exempt)
+        delays_writes = report.awaits_compaction or trouble == HUNG
         if refuses_writes and not wal.disk.refuses_writes:
             wal.refuses_since_ms = state.now_ms
         is_full = report.is_full or refuses_writes
-        status = trouble, is_full, refuses_writes, holds_commits, report.is_short, report.awaits_compaction
+        status = trouble, is_full, refuses_writes, holds_commits, report.is_short, delays_writes, is_exempt
         if status != wal.disk:
             wal.disk = DiskStatus(*status)
             state.timer.request()
@@ -62,16 +62,15 @@ class DiskHealth:
         if member is None:
             return False
         is_durable = report.trouble not in NOT_DURABLE
-        was_excused = self.is_excused and report.is_marked
         if not is_durable or not declared:
             self._was_listed = False
         elif not self._was_listed:
             self._was_listed = member.disk
-        # The manager excuses a paused WAL by removing the disk from a member that had one (SAFETY 70).
-        self.is_excused = report.trouble == PAUSED and self._was_listed and not member.disk
+        # The manager excuses a WAL by removing the disk from a member that had one (SAFETY 70).
+        self.is_excused = report.trouble in WAITING and self._was_listed and not member.disk
         # Change the declaration only after the map has confirmed the previous one. Otherwise a JOIN that is still in
-        # flight could undo what the map shows, which matters unless the directory is marked.
-        if declared != is_durable and (member.disk == declared or was_excused):
+        # flight could undo what the map shows.
+        if declared != is_durable and member.disk == declared:
             declared = is_durable
             manager_link.join_template = manager_link.join_template._replace(disk=declared or None)
             state.timer.request()

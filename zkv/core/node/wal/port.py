@@ -1,11 +1,9 @@
 """The interface between a node and the runtime that keeps its WAL.
 
 The node does no I/O. It hands out packed records and read requests here, and is told where the records were written.
-After each step the runtime must:
-
-1. append the result of `take_records` to the WAL, and call `on_appended`, or `put_back` if there was no room;
-2. call `on_failure` unless the append has succeeded;
-3. send only the frames that `sendable` returns (SAFETY 34).
+The runtime must write each result of `take_append` to the WAL, in order, and report the outcome to `on_appended`. It
+may step the node meanwhile, and sends the frames of each step at once. The node holds back whatever depends on an
+append until the event `Logged` covers it (SAFETY 34).
 
 Between steps, compaction and rewrites produce further records, which are appended in the same way. No method here
 sends a frame or executes an operation.
@@ -14,12 +12,11 @@ sends a frame or executes an operation.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-from typing import Final
+from typing import NamedTuple
 
 from zkv.core import cluster_version, quotas
 from zkv.core.keys import is_internal
 from zkv.core.node.entries import WalLocation, is_tombstone
-from zkv.core.node.events import DiskReport
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.pacing import UpkeepPace
 from zkv.core.node.state import NodeState
@@ -40,38 +37,32 @@ from zkv.core.node.wal.recovery import DiskAge, ReadValue, RecoveredShards, WalA
 from zkv.core.node.wal.replayed_tombstones import DROP_AFTER_BYTES, drop_replayed_tombstones
 from zkv.core.node.wal.rewrite import add_unlogged, compact, header_records, rewrite
 from zkv.core.protocol import wire
-from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
-from zkv.core.protocol.messages import Load, SuffixesPart, WritesPart
+from zkv.core.protocol.messages import Load
 from zkv.core.protocol.wire import Malformed
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, ShardMap
 
-_NEED_NO_WAL: Final = frozenset((wire.BATCH, wire.FRAGMENT_ACK))
-"""The frames that promise nothing about the WAL. A batch only proposes writes, and its stream would send it again
-anyway. A FRAGMENT_ACK is never repeated, and without it the sender's later frames can wait for `dead_ms`.
-"""
+
+class Append(NamedTuple):
+    """Records that the runtime has taken, to write them to the WAL."""
+
+    body: bytes
+    """The packed records."""
+    records: Sequence[WalRecord]
+    ending: Sequence[StaleCopy]
+    """The stale copies that end in this append, unless an earlier one has ended them."""
 
 
 class WalPort:
     """The WAL of one node, as its runtime sees it."""
 
     def __init__(
-        self,
-        state: NodeState,
-        manager_link: ManagerLink,
-        reset: Callable[[ClusterSettings, int], None],
-        retract: Callable[[Sequence[WalRecord]], None],
+        self, state: NodeState, manager_link: ManagerLink, reset: Callable[[ClusterSettings, int], None]
     ) -> None:
-        """`reset` discards the node's data and prepares it for a cluster with the given settings and id.
-
-        `retract` withdraws what the last step has concluded from records that were not appended.
-        """
+        """`reset` discards the node's data and prepares it for a cluster with the given settings and id."""
         self.state = state
         self._manager_link = manager_link
         self._reset = reset
-        self._retract = retract
-        self._is_retracted = False
-        """Whether the frames of the last step may depend on records that were not appended."""
         self.recovered = RecoveredShards()
         self.health = DiskHealth()
         self.compaction_pace = UpkeepPace(state, state.client_load, state.timer)
@@ -81,8 +72,6 @@ class WalPort:
         """
         self.first_segment = 0
         """The oldest segment that a restart would replay. The runtime reports it to `on_segments_dropped`."""
-        self._last_append: tuple[Sequence[WalRecord], bytes] = (), b""
-        """The records that `take_records` returned last, and their packed form."""
 
     # --- recovery -----------------------------------------------------------------------------------------------------
 
@@ -155,7 +144,7 @@ class WalPort:
             if self.state.storage.store.ledger.optional_bytes:
                 self.state.storage.fit_lists()
             self.state.storage.store.chores.finish()  # a cleared shard must be freed before replay fills it again
-            self._locate(records, body, segment, begin)
+            self.on_appended(Append(body, records, self._open_ends()), (segment, begin))
             if self.state.storage.store.bytes > lowest_bytes + DROP_AFTER_BYTES:
                 drop_replayed_tombstones(self.state.storage)
                 lowest_bytes = self.state.storage.store.bytes
@@ -204,6 +193,11 @@ class WalPort:
     def held_segments(self) -> frozenset[range]:
         """Return the segments of stale copies. The runtime may retire them, but must not delete them."""
         return self.state.storage.stale.held_segments()
+
+    @property
+    def has_unended_copies(self) -> bool:
+        """Whether `held_segments` lacks a copy, because the append in which that ends has not been reported yet."""
+        return bool(self._open_ends())
 
     def check_held_segments(self, existing: Container[int]) -> None:
         """Tell which segments exist. Call this after `recover`, and before a rewrite."""
@@ -258,76 +252,45 @@ class WalPort:
 
     # --- appends ------------------------------------------------------------------------------------------------------
 
-    def take_records(self) -> bytes | None:
-        """Return the packed WAL records to append before the last step's frames are sent, if any (SAFETY 34)."""
+    def take_append(self) -> Append | None:
+        """Remove and return the records that the node has produced since the last call, if there are any."""
         if not self.state.wal.records:
             return None
         records = self.state.wal.take()
-        body = pack_records(records)
-        self._last_append = records, body
-        return body
+        return Append(pack_records(records), records, self._open_ends())
 
-    @property
-    def may_send_before_sync(self) -> bool:
-        """Whether the step's batches may be sent once the last records are written, before they are synced.
+    def _open_ends(self) -> Sequence[StaleCopy]:
+        stale = self.state.storage.stale
+        return stale.open_ends() if stale.has_open_ends else ()
 
-        This holds if the records are only writes. None of them is acknowledged until this node has synced it, and the
-        backups sync them meanwhile (SAFETY 34).
-        """
-        return not self.state.wal.disk.refuses_writes and all(
-            type(record) in (WritesPart, SuffixesPart) for record in self._last_append[0]
-        )
-
-    def on_appended(self, location: tuple[int, int] | None) -> None:
-        """Record the (segment, offset) of the last append, or None if it failed."""
-        records, body = self._last_append
+    def on_appended(self, append: Append, location: tuple[int, int] | None) -> None:
+        """Record the (segment, offset) of an append, or None if it was dropped. Report the appends in their order."""
+        storage = self.state.storage
         if location is None:
-            self.state.storage.unlogged.add(records)
-            self.state.storage.stale.on_dropped()
-        else:
-            self._last_append = (), b""
-            self._locate(records, body, *location)
-
-    def put_back(self) -> None:
-        """Keep the last records, for which the disk had no room. The next `take_records` begins with them."""
-        assert self._last_append[0], "only records that were taken and not appended can be put back"
-        self.state.wal.put_back(self._last_append[0])
+            storage.unlogged.add(append.records)
+            storage.stale.on_dropped()
+            return
+        segment, begin = location
+        storage.overflow.record_locations(append.records, append.body, segment, begin)
+        if append.ending:
+            storage.stale.on_appended(segment, append.ending)
 
     @property
     def is_excused(self) -> bool:
-        """Whether the runtime should drop the records that were put back, and treat the WAL as failed (SAFETY 70)."""
+        """Whether the runtime should drop the appends that wait, and treat the WAL as failed (SAFETY 70)."""
         return self.health.is_excused
 
-    def _locate(self, records: Sequence[WalRecord], body: bytes, segment: int, begin: int) -> None:
-        """Record that `records`, packed as `body`, lie at offset `begin` of `segment`, so that values can spill."""
-        storage = self.state.storage
-        storage.overflow.record_locations(records, body, segment, begin)
-        if storage.stale.has_open_ends:
-            storage.stale.on_appended(segment)
-
-    def on_failure(self, report: DiskReport) -> None:
-        """Take the report that follows a failed append. It decides which frames of the last step are `sendable`."""
-        records = self._last_append[0]
-        self._last_append = ((), b"")
-        before = self.state.wal.disk
-        self.health.report(self.state, self._manager_link, report)
-        # The step may have committed or acknowledged writes that it would have held back, had it known of the failure.
-        if not before.refuses_writes or (self.state.wal.disk.holds_commits and not before.holds_commits):
-            self._is_retracted = True
-            self._retract(records)
-
     def take_sync_request(self) -> bool:
-        """Return whether a peer is waiting for the last append to be synced."""
+        """Return whether a peer is waiting for the append that was just taken to be synced."""
         return self.state.wal.take_sync_request()
 
-    def sendable(self, frames: list[tuple[Address, bytes]]) -> list[tuple[Address, bytes]]:
-        """Return those frames of the last step that may be sent. The protocol treats the others as lost."""
-        if not self._is_retracted:
-            return frames
-        self._is_retracted = False
-        return [
-            (to, frame) for to, frame in frames if to in (MANAGER, PUBLISH) or frame[wire.KIND_OFFSET] in _NEED_NO_WAL
-        ]
+    def on_users_stored(self, digest: int) -> None:
+        """Record the table of users that the runtime has stored, so that the node confirms it (SAFETY 57)."""
+        before = self.state.wal.stored_users
+        self.state.wal.stored_users = digest
+        if before not in (None, digest):
+            self._manager_link.announcer.request()
+            self.state.timer.request()
 
     # --- compaction ---------------------------------------------------------------------------------------------------
 
@@ -356,9 +319,9 @@ class WalPort:
         store = self.state.storage.store
         return not all(is_tombstone(store.entry(shard, key)) for shard, key, _, _ in old)
 
-    def on_rewrite_started(self, segment: int) -> None:
-        """Record the segment whose header is the first append after a failure."""
-        self.state.storage.stale.on_appended(segment)
+    def first_append(self) -> Append:
+        """Return the header with which a rewrite begins. The runtime reports it to `on_appended` if that starts."""
+        return Append(self.segment_header(), (), self._open_ends())
 
     def rewrite(self) -> Iterator[None]:
         """Queue WAL records for all entries, yielding after each portion, so that all older segments can be deleted."""

@@ -1,0 +1,172 @@
+"""A slow disk delays only writes, and nothing is shown or acknowledged before enough disks have it (SAFETY 34, 70)."""
+
+from math import inf
+
+import pytest
+
+from tests.scenario.managed_cluster import ManagedCluster
+from zkv.core import operations
+from zkv.core.client.calls import Call
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER
+from zkv.core.protocol.messages import Announcement, read
+
+OLD = {"key": "old", "other": "old"}
+
+
+class Cluster(ManagedCluster):
+    """One shard, with a replica on each node."""
+
+    has_drives = True
+
+    def __init__(self, nodes=3):
+        super().__init__(nodes=nodes, replicas=nodes, shards=1, scatter_width=nodes - 1)
+        self.form()
+        self.writer, self.reader = self.client("writer"), self.client("reader")
+        self.put(self.writer, OLD)
+        self.advance(500.0)
+        self.replicas = [self.by_boot[boot] for boot in self.map.shards[0].replicas]
+
+    def stall(self, nodes, duration_ms=inf):
+        for node in nodes:
+            node.drive.stalls_until_ms = self.clock.now_ms + duration_ms
+
+    def begin_put(self, **options):
+        now_ms = self.writer.now_ms()
+        call = Call(operations.PUT, ["key"], ["new"], now_ms, now_ms + 20_000, **options)
+        self.writer.core.submit(call)
+        self.writer.wake_in(0.0)
+        return call
+
+    def shows_new_value(self):
+        return self.get(self.reader, ["key"], 100.0) == {"key": "new"}
+
+
+@pytest.mark.parametrize("stalls_writes", [False, True])
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_rule_34_stall_of_all_disks_delays_only_the_write(nodes, stalls_writes):
+    cluster = Cluster(nodes)
+    version = cluster.map.version
+    for node in cluster.replicas:
+        node.drive.stalls_writes = stalls_writes
+    cluster.stall(cluster.replicas, 10_000.0)
+    call = cluster.begin_put()
+    for _ in range(15):
+        cluster.advance(500.0)
+        assert cluster.get(cluster.reader, ["other"], 100.0) == {"other": "old"}
+        assert not cluster.shows_new_value()
+        assert not call.done
+    assert cluster.until(lambda: call.done)
+    assert (call.failures, cluster.shows_new_value(), cluster.map.version) == ({}, True, version)
+
+
+@pytest.mark.parametrize("stalled", [0, 1], ids=["primary", "backup"])
+def test_rule_34_write_waits_for_the_sync_of_each_replica(stalled):
+    cluster = Cluster()
+    cluster.stall([cluster.replicas[stalled]], 200.0)
+    call = cluster.begin_put()
+    cluster.advance(150.0)
+    assert not call.done
+    cluster.advance(100.0)
+    assert (call.done, call.failures) == (True, {})
+
+
+@pytest.mark.parametrize("stalled", [0, 1], ids=["primary", "backup"])
+def test_rule_34_early_acknowledgement_waits_only_for_the_sync_of_the_primary(stalled):
+    cluster = Cluster()
+    cluster.stall([cluster.replicas[stalled]], 200.0)
+    call = cluster.begin_put(ack=wire.ACK_LEVELS["primary"])
+    cluster.advance(150.0)
+    assert call.done == bool(stalled)
+    cluster.advance(100.0)
+    assert (call.done, call.failures) == (True, {})
+
+
+def test_rule_34_takeover_waits_for_the_sync_of_the_new_primary():
+    cluster = Cluster(2)
+    primary, backup = cluster.replicas
+    cluster.stall([backup], 3000.0)
+    cluster.begin_put()
+    cluster.advance(5.0)
+    cluster.crash_node(primary.name)
+    cluster.advance(2500.0)
+    assert cluster.map.shards[0].replicas == (backup.boot,)
+    assert not cluster.shows_new_value()
+    assert cluster.until(cluster.served)
+    assert cluster.shows_new_value()
+
+
+@pytest.mark.parametrize("hung", [0, 1], ids=["primary", "backup"])
+def test_rule_70_disk_that_stays_hung_is_handed_over_and_returns(hung):
+    cluster = Cluster()
+    node = cluster.replicas[hung]
+    cluster.stall([node])
+    call = cluster.begin_put()
+    assert cluster.until(lambda: call.done)
+    assert (call.failures, cluster.map.members[node.boot].disk) == ({}, False)
+    assert cluster.map.shards[0].primary != node.boot
+    cluster.stall([node], 0.0)
+    assert cluster.until(lambda: cluster.manager.core.status()["health"] == "healthy")
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_rule_70_write_whose_syncs_have_all_failed_is_not_shown_before_a_rewrite(nodes):
+    cluster = Cluster(nodes)
+    cluster.stall(cluster.replicas, 50.0)
+    call = cluster.begin_put()
+    cluster.advance(10.0)
+    for node in cluster.replicas:
+        node.drive.is_failing = True
+    for _ in range(10):
+        cluster.advance(300.0)
+        assert not cluster.shows_new_value()
+    assert (cluster.counters["failed syncs"], call.done) == (nodes, False)
+    for node in cluster.replicas:
+        node.drive.is_failing = False
+    assert cluster.until(lambda: call.done)
+    assert (call.failures, cluster.shows_new_value()) == ({}, True)
+
+
+def test_rule_70_write_on_one_of_three_disks_is_not_acknowledged_and_reads_continue():
+    cluster = Cluster()
+    _, *backups = cluster.replicas
+    for node in backups:
+        node.drive.is_failing = True
+    call = cluster.begin_put()
+    cluster.advance(3000.0)
+    assert not call.done
+    assert not cluster.ask(cluster.reader, operations.PUT, ["other"], ["new"]).failures[0].unknown
+    assert cluster.get(cluster.reader, ["other"]) == {"other": "old"}
+    backups[0].drive.is_failing = False
+    assert cluster.until(lambda: call.done)
+    assert not call.failures
+
+
+def test_rule_70_primary_does_not_count_a_backup_that_knows_a_newer_map():
+    """The backups learn that they have no disks, and acknowledge the batch. The primary gets no map."""
+    cluster = Cluster()
+    primary, *backups = cluster.replicas
+    for node in backups:
+        node.drive.is_failing = True
+    cluster.interceptor = lambda kind, _, receiver, __: receiver is primary and kind in (wire.MAP, wire.MAP_DELTA)
+    call = cluster.begin_put()
+    cluster.advance(500.0)
+    assert all(node.core.state.wal.disk.is_exempt for node in backups)
+    assert not call.done
+
+
+def test_rule_57_node_confirms_users_only_when_it_has_stored_them():
+    cluster = Cluster(1)
+    [node] = cluster.replicas
+    node.core.wal.on_users_stored(1)
+    node.core.users.announce = lambda now_ms: 2
+
+    def announced():
+        node.core.manager_link.announcer.announce(node.core.state, ())
+        [(to, frame)] = node.core.state.outbox.take()
+        assert to == MANAGER
+        return read(Announcement, frame).users
+
+    assert announced() == 1
+    node.core.wal.on_users_stored(2)
+    assert announced() == 2
