@@ -503,7 +503,7 @@ def test_load_into_full_cluster_reports_lack_of_memory(tmp_path: Path) -> None:
 def test_failed_dump_keeps_old_file(tmp_path: Path) -> None:
     file = tmp_path / "file.zkv"
     file.write_bytes(b"old")
-    error = run_failing(3, "dump", str(file), "--manager", "tcp://127.0.0.1:1", "--timeout", "0.2")
+    error = run_failing(3, "dump", str(file), "--yes", "--manager", "tcp://127.0.0.1:1", "--timeout", "0.2")
     assert re.search(r"tcp://127\.0\.0\.1:1\b.*`zkv start --detach --port 1`", error)
     assert file.read_bytes() == b"old"
     assert [path.name for path in tmp_path.glob("file*")] == ["file.zkv"]

@@ -84,7 +84,7 @@ def test_tuple_keys_are_loaded_into_another_number_of_shards(tmp_path):
         succeed("admin", "dump", file, "--manager", source.manager)
     with LocalCluster(1, shards=7, **STEADY) as target, target.client(timeout_s=WAIT_S) as kv:
         for options, keys in ((["--tuple", "--prefix", "cart:1"], 3), (["--prefix", "cart:"], 7), ([], 11)):
-            loaded = succeed("admin", "load", file, "--json", "--manager", target.manager, *options)
+            loaded = succeed("admin", "load", file, "--yes", "--json", "--manager", target.manager, *options)
             assert json.loads(loaded)["keys"] == keys
         assert kv.mget(list(rows)) == list(rows.values())
         assert [entry.key[1] for entry in kv.range(("cart:1",))] == ["z", -1, 0.5]

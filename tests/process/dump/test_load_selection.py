@@ -148,7 +148,7 @@ def test_load_and_import_skip_a_rendezvous_but_no_other_key_with_its_prefix(clus
         for command in (("admin", "load", file, "--yes"), ("client", "import", exported)):
             kv.flush("torchrun:")
             kv.put("torchrun:last", "newer")
-            succeed(*command, "--manager", cluster.manager)
+            succeed(*command, "--yes", "--manager", cluster.manager)
             assert kv.mget([*own, *RENDEZVOUS]) == [*own.values(), None, None]
             assert kv.hash("torchrun:runs").copy() == {"a": 1}
         kv.flush("torchrun:")
