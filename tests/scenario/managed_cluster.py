@@ -73,6 +73,19 @@ class ManagedCluster(UncheckedCluster):
                 active |= process.core.primary.active
         return len(active) == self.settings.shards
 
+    def give_up_unheard(self) -> list[str]:
+        """Declare dead the nodes that a manager without its state waits for, and return their names."""
+        assert self.until(lambda: self.manager.core.recovery.unheard)
+        unheard = self.manager.core.status()["unheard"]
+        self.send_admin("declare-dead", boots=[int(node["boot"], 16) for node in unheard])
+        return sorted(node["name"] for node in unheard)
+
+    def adopt_lost(self) -> None:
+        """Check that the lost shards wait for an operator, and adopt their newest copies."""
+        assert not self.until(self.served, 12_000.0)
+        self.send_admin("adopt")
+        assert self.until(self.served)
+
     def client(self, name: str = "client1") -> ClientProcess:
         process = ClientProcess(self, name, subscribed=True)
         self.processes[process.pid] = process

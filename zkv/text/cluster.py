@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from zkv.core.dates import is_notable
@@ -78,9 +78,7 @@ def remarks(status: Mapping[str, Any]) -> list[str]:
 
 
 def _remarks(status: Mapping[str, Any]) -> list[str]:
-    lines = [status[name] for name in ("recovery", "doubt") if status.get(name)]
-    if status.get("doubt") and status["health"] == "healthy":
-        lines.append("that warning is about a past recovery: check your data, and restart the manager to clear it")
+    lines = [status["recovery"]] if status["recovery"] else []
     if status.get("diverged") and not status["recovery"]:
         from zkv.core.manager.state.diverged_nodes import describe_diverged
 
@@ -520,27 +518,29 @@ def lost_shards(map: ShardMap, starting: Sequence[str] = ()) -> list[int]:
     return [number for number, shard in enumerate(map.shards) if up.isdisjoint(shard.replicas)]
 
 
-def resolve_members(map: ShardMap, words: Sequence[str]) -> list[Member]:
+def resolve_members(map: ShardMap, words: Sequence[str], unheard: Collection[int] = ()) -> list[Member]:
     """Return the members that the arguments of `zkv admin declare-dead`, names or boot ids, refer to.
 
-    If a node that is up has taken over a name, the name refers to the earlier members that had it. Raises UsageError.
+    If a node that is up has taken over a name, the name refers to the earlier members that had it. It refers to a
+    dead member only if that is among the `unheard` boot ids, which the manager waits for. Raises UsageError.
     """
     from zkv.core.manager.event_log import join_names
     from zkv.core.shardmap import DEAD, UP
 
+    declarable = [member for member in map.members.values() if member.state != DEAD or member.boot in unheard]
     found: dict[int, Member] = {}
     for word in words:
         named = [member for member in map.members.values() if f"{member.boot:016x}" == word.lower()]
-        named = named or [member for member in map.members.values() if member.name == word and member.state != DEAD]
+        named = named or [member for member in declarable if member.name == word]
         if not named:
-            known = sorted({member.name for member in map.members.values() if member.state != DEAD})
+            known = sorted({member.name for member in declarable})
             raise UsageError(f"no node named {word} is up or down: choose one of {join_names(known)}")
         named = [member for member in named if member.state != UP] or named
         found.update((member.boot, member) for member in named)
     return list(found.values())
 
 
-def declare_dead_text(map: ShardMap, members: Sequence[Member]) -> str:
+def declare_dead_text(map: ShardMap, members: Sequence[Member], unheard: Collection[int] = ()) -> str:
     """List the members that are about to be declared dead, with a warning."""
     from zkv.core.shardmap import STATE_NAMES
 
@@ -551,6 +551,8 @@ def declare_dead_text(map: ShardMap, members: Sequence[Member]) -> str:
         for member in members
     ]
     what = "Make sure that these processes have exited. One that still runs may serve stale data and will lose its own."
+    if any(member.boot in unheard for member in members):
+        lines.append("The cluster will continue without any writes and removals of users that only these nodes have.")
     return "\n".join([what, *lines])
 
 

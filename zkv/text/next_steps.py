@@ -58,6 +58,8 @@ def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
         yield f"wait until the nodes have replayed their WALs; {_WATCH}"
     elif status.get("diverged"):
         yield _diverged_step(status, status["diverged"])
+    elif status.get("unheard"):
+        yield _unheard_step(status)
     elif shown_health(status) == "starting":
         yield f"wait until the nodes have started; {_WATCH}"
     elif status["recovery"] and health == "forming":
@@ -101,6 +103,17 @@ def _repair_steps(status: Mapping[str, Any]) -> Iterator[str]:
             f"writes are REFUSED until {status['min_in_sync']} nodes have each shard; to accept them with fewer "
             f"copies, run `zkv admin set --min-in-sync {up}`"
         )
+
+
+def _unheard_step(status: Mapping[str, Any]) -> str:
+    """Return how to end the wait of a manager whose state was lost or restored."""
+    from zkv.core.manager.event_log import join_names
+
+    names = sorted({node["name"] for node in status["unheard"]})
+    return (
+        f"start {join_names(names)} with the data{_restart_hint(status, _argument(names))}, or give that data up with "
+        f"`zkv admin declare-dead {join_names(names, ' ')}`"
+    )
 
 
 def _diverged_step(status: Mapping[str, Any], names: list[str]) -> str:
@@ -214,7 +227,8 @@ def _restart_hint(status: Mapping[str, Any], name: str = "NAME") -> str:
 
 
 def _add_node(status: Mapping[str, Any]) -> str:
-    return f"add a node with `{'zkv node --name NAME' if status.get('started_by_hand') else 'zkv launch add'}`"
+    command = "zkv node --name NAME --data-dir DIR" if status.get("started_by_hand") else "zkv launch add"
+    return f"add a node with `{command}`"
 
 
 def _argument(names: list[str]) -> str:

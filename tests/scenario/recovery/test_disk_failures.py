@@ -54,7 +54,7 @@ def test_stale_wal_that_returns_first_waits_for_the_complete_one(seed) -> None:
     assert managed.get(managed.client("reader"), KEYS) == NEW
 
 
-def test_stale_wal_is_served_when_other_replica_returns_empty() -> None:
+def test_stale_wal_can_be_adopted_when_other_replica_returns_empty() -> None:
     managed, client = formed()
     managed.drives["server1"].is_failing = True
     managed.put(client, NEW)
@@ -62,7 +62,7 @@ def test_stale_wal_is_served_when_other_replica_returns_empty() -> None:
     del managed.drives["server2"]
     for name in ("server1", "server2"):
         managed.start_node(name)
-    assert managed.until(managed.served)
+    managed.adopt_lost()
     assert managed.get(managed.client("reader"), KEYS) == OLD
 
 

@@ -44,13 +44,15 @@ class Cluster(ManagedCluster):
     def is_healthy(self):
         return self.manager.core.status()["health"] == "healthy" and not any(self.troubles())
 
-    def restart(self, *names):
+    def restart(self, *names, adopts=False):
         """Stop everything, free the disks, start these nodes, and return the values of all keys."""
         self.stop_all()
         self.volumes.clear()
         self.start_manager()
         for name in names:
             self.start_node(name)
+        if adopts:
+            self.adopt_lost()
         assert self.until(self.served)
         return self.get(self.client("reader"), KEYS)
 
@@ -141,7 +143,7 @@ def test_write_in_doubt_is_applied_once_if_its_shard_returns_to_the_last_copy_wi
     cluster.crash_node("server2")
     cluster.start_node("server1")
     cluster.start_node("server2")
-    assert cluster.until(cluster.served)
+    cluster.adopt_lost()
     cluster.writer.resume()
     assert cluster.until(lambda: call.done, 30_000)
     assert cluster.get(cluster.writer, KEYS[:1]) == {KEYS[0]: "new+"}
@@ -175,12 +177,12 @@ def test_rule_71_node_becomes_a_primary_again_when_its_disk_has_room():
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_rule_70_last_logged_copy_is_served_if_the_node_without_a_disk_stops_last(seed):
+def test_rule_70_last_logged_copy_can_be_adopted_if_the_node_without_a_disk_stops_last(seed):
     cluster, _ = with_excused_node(seed)
     cluster.crash_node("server2")
     assert cluster.until(lambda: len(cluster.nodes["server1"].core.primary.active) == 4)
     assert cluster.write(OLD) == {wire.NO_ROOM}
-    assert cluster.restart("server1", "server2") == NEW | {KEYS[0]: None}
+    assert cluster.restart("server1", "server2", adopts=True) == NEW | {KEYS[0]: None}
 
 
 def test_rule_71_shared_disk_that_fills_moves_no_shard():
@@ -230,7 +232,7 @@ def test_rule_70_node_with_the_last_logged_copy_is_not_excused():
     cluster.start_node("server2")
     cluster.advance(3000.0)
     assert cluster.troubles() == ["failed", "paused"]
-    assert cluster.restart("server1", "server2") == NEW | {KEYS[0]: None}
+    assert cluster.restart("server1", "server2", adopts=True) == NEW | {KEYS[0]: None}
 
 
 def test_rule_70_forced_drain_keeps_the_last_replica_that_logs():

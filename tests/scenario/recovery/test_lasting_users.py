@@ -175,6 +175,8 @@ def test_rule_57_manager_without_its_state_waits_for_nodes_that_replay_their_wal
             join = cluster.nodes[name].core.manager_link.join_template._replace(reading=0.5, formers=None)
             cluster.manager.receive(name.encode(), encode(join, 0, 2**40 + number, 0, 0))
         cluster.advance(250)
+        if cluster.manager.core.recovery.unheard:
+            cluster.give_up_unheard()
     assert cluster.manager.core.recovery.is_done
     assert not early.core.users.is_current
 

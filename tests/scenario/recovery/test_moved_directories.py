@@ -100,6 +100,8 @@ def test_cluster_whose_nodes_were_all_moved_continues_after_an_adoption(has_stat
     cluster.crash_manager()
     cluster.move("server1", "server2")
     cluster.restart_manager_on(cluster.durable if has_state else None)
+    if not has_state:
+        assert cluster.give_up_unheard() == ["server1", "server2"]
     cluster.advance(20_000)
     assert cluster.named() == {0, 1, 2, 3}
     assert cluster.adopt() == OLD

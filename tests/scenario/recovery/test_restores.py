@@ -11,7 +11,7 @@ from zkv.core.manager.admin.commands import execute
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Admin
-from zkv.core.shardmap import DEAD, shard_of
+from zkv.core.shardmap import shard_of
 from zkv.text.next_steps import next_steps
 
 OLD, NEW = ({f"key{number}": value for number in range(20)} for value in ("old", "new"))
@@ -444,7 +444,7 @@ def test_nodes_restored_under_a_newer_manager_keep_their_data():
 
 @pytest.mark.parametrize("nodes_restart", [False, True])
 def test_version_is_restored_when_a_cluster_that_lost_its_manager_and_a_node_is_healthy(nodes_restart):
-    """The lost node is never proven dead, so it would hold back a version that the others had forgotten."""
+    """The lost node stays missing, so it would hold back a version that the others had forgotten."""
     cluster = Durable()
     cluster.advance(2000)
     cluster.crash_manager()
@@ -454,8 +454,8 @@ def test_version_is_restored_when_a_cluster_that_lost_its_manager_and_a_node_is_
         cluster.stop_nodes("server1", "server2")
     cluster.restart_manager_on(None)
     cluster.start_nodes("server1", "server2")
+    assert cluster.give_up_unheard() == ["server3"]
     assert cluster.until(lambda: cluster.manager.core.health().health == "healthy")
-    assert cluster.map.members[lost.boot].state != DEAD
     assert cluster.durable.cluster_version == cluster_version.CURRENT
     assert cluster.manager.core.users.is_decided
     assert cluster.manager.core.clock.is_known
@@ -541,3 +541,17 @@ def test_copy_that_was_cleared_under_an_abandoned_map_is_not_offered_after_resta
         cluster.advance(8000)
         assert not cluster.served(), "server3 has the only copy of a shard"
         cluster.stop_nodes("server1")
+
+
+def test_time_resumes_after_a_full_stop_although_a_lost_machine_is_never_proven_dead():
+    cluster = Durable()
+    cluster.advance(2000)
+    cluster.crash_manager()
+    lost = cluster.nodes["server3"]
+    lost.pause()
+    cluster.stop_nodes("server1", "server2")
+    cluster.start_manager()
+    cluster.start_nodes("server1", "server2")
+    assert cluster.until(lambda: cluster.manager.core.health().health == "healthy")
+    assert cluster.map.members[lost.boot].state != DEAD
+    assert cluster.manager.core.clock.is_known

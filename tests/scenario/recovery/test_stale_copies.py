@@ -334,7 +334,7 @@ def test_whole_copy_is_preferred_to_a_later_one_with_gaps():
         ("server1", "server2")
     ]
     assert cluster.adopt(name="server2") == NEW
-    assert "doubt" in cluster.status()
+    assert "gaps" in cluster.manager.core.log.of_kinds(("adopted",))[-1].text
 
 
 def test_stale_copy_is_kept_from_a_manager_that_has_continued_from_an_older_map():
@@ -347,9 +347,11 @@ def test_stale_copy_is_kept_from_a_manager_that_has_continued_from_an_older_map(
     cluster.stop_in_turn("server2")
     cluster.replace_manager(None)
     cluster.start_nodes("server1")
+    assert cluster.give_up_unheard() == ["server2", "server3"]
     assert cluster.until(cluster.served, 40_000)
     cluster.start_nodes("server2")
     assert cluster.until(lambda: cluster.status().get("diverged") == ["server2"])
     cluster.stop_nodes("server1")
     cluster.replace_manager(None)
+    assert cluster.give_up_unheard() == ["server3"]
     assert cluster.adopt() == NEW

@@ -354,10 +354,9 @@ def test_impact_of_a_failure_is_not_estimated_while_the_map_does_not_show_where_
         assert "worst case" not in status_text(found | change)
 
 
-def test_warning_of_old_data_says_how_it_ends_once_the_cluster_is_healthy() -> None:
-    found = status(*TWO, doubt="DATA MAY BE OLD")
-    assert "restart the manager" in status_text(found)
-    assert "restart the manager" not in status_text(found | {"health": "healing"})
+def test_status_names_the_weaker_options() -> None:
+    assert "weaker" not in status_text(status(*TWO))
+    assert "--ack primary, no secret" in status_text(status(*TWO, weaker=["ack", "no_secret"]))
 
 
 def test_users_may_be_stale_until_nodes_have_joined() -> None:

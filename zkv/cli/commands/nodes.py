@@ -134,7 +134,7 @@ Examples:
   zkv admin join server3                 keep server3 and move its share of the shards back to it
 
 New nodes do not need this command. They join when started with `zkv launch add`, or on any machine with
-`zkv node --name NAME --manager ENDPOINT`.
+`zkv node --name NAME --data-dir DIR --manager ENDPOINT`.
 """,
 )
 @click.argument("name")
@@ -176,6 +176,9 @@ for the data that only this node had. Use this command if such a process is gone
 machine was removed or its container was replaced. Shards that were lost with it can then be recreated with
 `zkv admin reset-shards` or by --on-loss reset.
 
+After the manager's state was lost or restored, the manager also waits for dead nodes that may have later writes than
+the others. This command makes it continue without those writes.
+
 A node that is in fact still running may serve stale data, and data that only it holds is discarded when the shards
 are reset. The manager therefore refuses the command for a node that it has heard from recently.
 
@@ -197,9 +200,10 @@ def declare_dead(manager: str | None, timeout: float, json_: bool, nodes: tuple[
     where = f"the cluster at {manager}"
     with open_admin_link(manager, timeout) as link:
         current = link.map()
-        members = resolve_members(current, nodes)
+        unheard = {int(node["boot"], 16) for node in link.status().get("unheard", ())}
+        members = resolve_members(current, nodes, unheard)
         if not json_:
-            echo(declare_dead_text(current, members))
+            echo(declare_dead_text(current, members, unheard))
         if not yes and (json_ or not sys.stdin.isatty()):
             raise UsageError(f"cannot ask for confirmation: pass --yes to declare these nodes dead in {where}")
         confirm_or_exit(f"Declare these nodes permanently dead in {where}?", yes=yes)

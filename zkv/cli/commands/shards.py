@@ -57,7 +57,8 @@ def rebalance(manager: str | None, timeout: float, json_: bool, dry_run: bool) -
 A node that falls out of sync keeps its copy of a shard, but never serves it by itself. If no in-sync replica can
 return, this command continues the shard from the newest such copy on a running node. The writes that the copy lacks are
 lost permanently, even if a node returns with them later, so first start every node that still has its data. The command
-is refused until the in-sync replicas are proven dead.
+is refused until the in-sync replicas are proven dead. It also adopts a copy whose WAL is damaged. Like a restore, it
+takes these shards back in time, so a transaction across shards may be left in part.
 
 Examples:
 
@@ -114,6 +115,7 @@ A shard is lost when none of its replicas is up or starting. Requests for it fai
 node that was only paused or partitioned may return with the data. The reset is refused until every node that had a
 complete replica is proven dead; the error names the node and says what to do. For this purpose, an unresponsive node
 counts as dead if a new process has its name and address. For a cache, --on-loss reset does the reset automatically.
+The other shards keep their parts of transactions across shards.
 
 Examples:
 

@@ -74,7 +74,7 @@ class ClusterState:
         self.stops = PlannedStops(stored.stops, self.roster, log, stored.settings)
         self.liveness = LivenessVerdict(set(), set())
         """The result of the last evaluation of the members."""
-        self.recovery = MapRecovery(self.map, adopted=adopted)
+        self.recovery = MapRecovery(self.map, adopted=adopted, is_doubtful=stored.is_doubtful)
         self.is_relearning = adopted
         """Whether users, policies or the time that the stored state lacked are still to come from nodes."""
         self.is_converted = self._is_conversion_stored = stored.is_converted

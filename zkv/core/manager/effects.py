@@ -88,6 +88,8 @@ class StoredState:
     """See `zkv.core.cluster_version`."""
     is_converted: bool = field(default=False, kw_only=True)
     """Whether the cluster is known to hold no data that `zkv.migrations` has yet to convert."""
+    is_doubtful: bool = field(default=False, kw_only=True)
+    """Whether the map comes from a node or from a copy of the state, and no manager has changed it since."""
     anchor: Anchor | None = None
     """Relates cluster time to the manager's clocks. None means that cluster time equals the wall clock."""
     users: UserTable = field(default_factory=UserTable)
@@ -172,7 +174,7 @@ def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
         resets = count_resets(before, persist.delta)
         kept = {number: boots for number, boots in stored.backfilled.items() if number not in persist.delta.shards}
         after = before.with_changes(persist.delta)
-        stored = replace(stored, map=after, resets=stored.resets + resets, backfilled=kept)
+        stored = replace(stored, map=after, resets=stored.resets + resets, backfilled=kept, is_doubtful=False)
         if persist.delta.timers is not None:
             stored = replace(stored, settings=stored.settings.with_timers(persist.delta.timers.current))
     if persist.backfilled:

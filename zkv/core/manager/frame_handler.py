@@ -264,6 +264,7 @@ class FrameHandler:
             state.losses.stale_offers.record(boot, header.map_version, request.stale or ())
         for former in request.formers or ():
             state.recovery.record_known_map(former)  # the node has recovered the map of that earlier process
+        state.recovery.holders.record_successor(request)
         self._welcome(state, route, header, request.sent_ms)
         if state.policies.table.digest:
             self._outbox.reply_deferred(route, boot, Policies)  # it should have them before it becomes a primary

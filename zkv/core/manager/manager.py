@@ -412,7 +412,7 @@ class Manager:
             "leader": self._elected,
             "started_by_hand": self.is_started_by_hand,
             LOCAL_NODES: self._has_local_nodes,
-            "doubt": self._builder.stale_data_warning,
+            "unheard": [{"name": members[boot].name, "boot": f"{boot:016x}"} for boot in state.recovery.unheard],
             "diverged": diverged,
             "converting": state.map.version != 0 and not state.is_converted,
             "conversion_error": "" if state.is_converted else self.conversion_error,

@@ -44,8 +44,6 @@ class MapBuilder:
         self._postponed = False
         """Whether a failover is waiting until a suspected node is heard or marked down."""
         self._has_logged_stuck = False
-        self.stale_data_warning: str | None = None
-        """Why shards may have been restored from stale data, for STATUS."""
 
     def next_delta(self, *, is_tick: bool, may_form: bool) -> Delta | None:
         """Return all changes of this step as one version, or None if there are none.
@@ -67,8 +65,6 @@ class MapBuilder:
         else:
             shards = self._fail_over(version)
             shards.update(self._adopt_copies(restored=shards))
-            if is_tick and state.losses.disk_rejoin:
-                shards.update(self._adopt_last_logged(restored=shards))
             if is_tick or state.losses.lost.reset_requested:
                 shards.update(self._reset_lost(restored=shards))
             if state.roster.stopping and not shards:
@@ -193,34 +189,8 @@ class MapBuilder:
         if restored:
             state.losses.lost.is_current = False
             text = f"restored {len(restored)} shards from disk"
-            warning = self._describe_staleness(restored)
-            if warning:
-                self.stale_data_warning = warning
-                text += f"; {warning}"
             state.log.add("regained", text, shards=len(restored), first=min(restored))
         return restored
-
-    def _describe_staleness(self, restored: dict[int, Shard]) -> str | None:
-        """Return a warning if the `restored` shards may lack acknowledged writes."""
-        map = self._state.map
-        rejoin = self._state.losses.disk_rejoin
-        missing: set[int] = set()
-        if self._state.recovery.adopted:
-            missing = rejoin.missing_replicas(map.shards[number] for number in restored)
-        if missing:
-            names = join_names(sorted(map.name_of(boot) for boot in missing))
-            return (
-                f"DATA MAY BE OLD: the manager's state was lost, and so was the data of {names}, which may have "
-                'accepted later writes. If that data is found, see "Lost manager state" in '
-                "docs/operating/troubleshooting.md"
-            )
-        if rejoin.incomplete:
-            return (
-                f"DATA MAY BE OLD: {len(rejoin.incomplete)} shards had no complete replica and were restored from a "
-                'WAL that has gaps or was not written to the end; see "Damaged data" in '
-                "docs/operating/troubleshooting.md"
-            )
-        return None
 
     def _adopt_copies(self, restored: Container[int]) -> dict[int, Shard]:
         """Return the entries for the copies that an operator has adopted in this step (SAFETY 67)."""
@@ -240,29 +210,8 @@ class MapBuilder:
             names = join_names(sorted({members[entry.primary].name for entry in made.values()}))
             text = f"an operator adopted the copies of {len(made)} shards on {names}, which may lack later writes"
             if any(requested[number].copy.is_incomplete for number in made):
-                self.stale_data_warning = "DATA MAY BE OLD: an operator adopted copies from a WAL that has gaps"
+                text += ", and have gaps"
             state.log.add("adopted", text, shards=len(made), first=min(made))
-        return made
-
-    def _adopt_last_logged(self, restored: Container[int]) -> dict[int, Shard]:
-        """Return entries for the lost shards whose last replicas had no working disk (SAFETY 70)."""
-        state = self._state
-        roster = self._state.roster
-        if state.diverged.names(roster.awake_ms):
-            return {}  # such a node may have newer data
-        made = {}
-        for number in state.losses.lost.since_ms:
-            offer = state.losses.disk_rejoin.last_logged(
-                number, state.map.shards[number], roster.members, state.liveness.fresh, roster.awake_ms, state.settings
-            )
-            if offer is not None and number not in restored and state.losses.knows_copies_of(state.map, number):
-                made[number] = adopted_entry(state.map, roster.members, state.reports.active, offer, state.log.wall_ms)
-        if made:
-            state.losses.lost.is_current = False
-            names = join_names(sorted({roster.members[entry.primary].name for entry in made.values()}))
-            text = f"restored {len(made)} shards from the disks of {names}, because later replicas had no working disk"
-            self.stale_data_warning = f"DATA MAY BE OLD: {text}; nothing is missing if those disks were only full"
-            state.log.add("regained", text, shards=len(made), first=min(made))
         return made
 
     def _reset_lost(self, restored: Container[int]) -> dict[int, Shard]:

@@ -70,6 +70,7 @@ class SoleOwnership:
         """The heartbeat and map ports of the previous run. If they are reused, the nodes' sockets reconnect by
         themselves.
         """
+        self._recorded_file_id = pages.get("file")
         consequence = "nodes keep serving, but the manager replaces no failed node and admits no client while it waits"
         self._watchdog = DiskWatchdog(logger, f"the manager's state in {directory}", consequence)
         self._watchdog.start()
@@ -77,7 +78,15 @@ class SoleOwnership:
     def begin(self, create_manager: ManagerFactory, ports: list[int], now_ms: float) -> None:
         if ports != self.ports:
             self._write({"ports": b"%d %d" % tuple(ports)})
+        self._detect_copy()
         self.core = self.manager = create_manager(self._pages, now_ms)
+
+    def _detect_copy(self) -> None:
+        """Record which file holds the state. If that was another one, the state may have been restored (SAFETY 30)."""
+        file_id = self._store.file_id()
+        if file_id != self._recorded_file_id:
+            pages = self._pages.mark_doubtful() if self._recorded_file_id else {}
+            self._write(pages | {"file": file_id})
 
     @property
     def durable(self) -> StoredState | None:

@@ -250,6 +250,7 @@ def _declare_dead(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any
     for boot in boots:
         roster.absences.record_report(boot)
         roster.mark_dead(boot, "an operator declared it dead")
+    state.recovery.holders.give_up(boots)
     return {"dead": [{"name": roster.members[boot].name, "boot": f"{boot:016x}"} for boot in boots]}
 
 

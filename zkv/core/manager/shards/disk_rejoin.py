@@ -5,10 +5,9 @@ its data. A node that starts with the data of one of them may take that replica'
 the others, and then chooses the nodes with the highest position. The rest are backfilled from them like any new
 replica.
 
-An incomplete copy, whose WAL has gaps or was not written to the end, is the last resort. It is used only if no replica
-can still return with a complete copy. Only one such copy is used, because equal positions do not imply equal contents.
-A copy that was restored from a backup waits for the other replicas in the same way, because they may be far ahead.
-Neither kind is used while a node that is out of sync may have a better copy. An operator then chooses (SAFETY 67).
+An incomplete copy, whose WAL has gaps or was not written to the end, is used only if an operator adopts it (SAFETY 67).
+A copy that was restored from a backup is used only if no replica can still return with its own WAL, which may be far
+ahead. If a node that is out of sync may have a better copy, an operator chooses too.
 
 While any in-sync replica of a shard is up, no copy on disk is used, because it may be stale.
 """
@@ -24,7 +23,7 @@ from zkv.core.epochs import epoch_after_backup, first_epoch
 from zkv.core.manager.membership.departures import Departures
 from zkv.core.manager.membership.disk_reports import DiskRanks
 from zkv.core.manager.shards.reconfigure import next_entry
-from zkv.core.manager.shards.stale_offers import Offer, StaleOffers, newest
+from zkv.core.manager.shards.stale_offers import Offer, StaleOffers
 from zkv.core.manager.shards.starting_shards import expected_after_restart
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import CopyReport, Join
@@ -98,8 +97,6 @@ class DiskRejoin:
         """When a node last reported progress or made a new claim, on the awake clock."""
         self.is_map_unconfirmed = False
         """Whether the manager has started its timeline without hearing any member, and has restored no shard since."""
-        self.incomplete: list[int] = []
-        """The shards that the last call of `restore` assigned to incomplete copies."""
 
     def claim(self, boot: int, joining: Join, awake_ms: float) -> None:
         """Record the data that a node offers in its JOIN."""
@@ -171,7 +168,7 @@ class DiskRejoin:
             own = claim.formers.intersection(shard.replicas)
             if own:
                 changed = min(shard.changed, claim.disk_version) if claim.is_restored else shard.changed
-                flaws = claim.is_restored, not self._is_complete(boot, own, members)
+                flaws = claim.is_restored, claim.is_incomplete
                 copy = CopyReport(number, claim.positions[number], shard.epoch, changed, min(own), 0, *flaws)
                 offers.append(Offer(boot, copy))
         return offers
@@ -213,7 +210,6 @@ class DiskRejoin:
         for boot in [boot for boot in self._claims if boot not in members or members[boot].state == DEAD]:
             del self._claims[boot]
         changes: dict[int, Shard] = {}
-        self.incomplete = []
         has_absent = bool(expected_after_restart(members))
         all_reported = self._have_all_reported(members, fresh, awake_ms)
         load = Counter(shard.primary for shard in map.shards)
@@ -231,20 +227,16 @@ class DiskRejoin:
                 continue
             latest = max(returned.values(), default=0)
             complete = {boot: returned[boot] for boot in returned if self._is_complete(boot, replicas, members)}
-            usable = complete or returned
+            if not complete:
+                continue
             if not self._has_current_copy(complete):
-                # Only backups or incomplete copies have returned, and they are the last resort.
+                # Only backups have returned, and they are the last resort.
                 if self._may_be_complete(replicas, members, fresh):
                     continue
-                if self.may_be_outdone(
-                    number, shard, usable, members, settings, is_whole=bool(complete), all_reported=all_reported
-                ):
+                if self.may_be_outdone(number, shard, complete, members, settings, all_reported=all_reported):
                     continue
-            chosen = _furthest_copies(usable)
-            chosen.sort(key=lambda boot: (self._claims[boot].is_incomplete, load[boot], boot))
-            if not complete:
-                del chosen[1:]  # incomplete copies may differ even if their positions are equal
-                self.incomplete.append(number)
+            chosen = _furthest_copies(complete)
+            chosen.sort(key=lambda boot: (load[boot], boot))
             load[chosen[0]] += 1
             entry = next_entry(shard, version, members, active[number], tuple(chosen))
             # If the manager's state is stale, the data may come from a later epoch than the map shows.
@@ -291,27 +283,21 @@ class DiskRejoin:
         members: Mapping[int, Member],
         settings: ClusterSettings,
         *,
-        is_whole: bool,
         all_reported: bool,
     ) -> bool:
-        """Return whether a node that is out of sync may have a write that the `returned` copies lack (SAFETY 67).
+        """Return whether a node that is out of sync may have a write that the `returned` backups lack (SAFETY 67).
 
-        Those copies are backups if `is_whole`, and otherwise have gaps. `all_reported` says whether the nodes that are
-        up have had the time to report their stale copies.
+        `all_reported` says whether the nodes that are up have had the time to report their stale copies.
         """
         claims = [self._claims[boot] for boot in returned]
-        if is_whole and any(claim.disk_version >= shard.changed for claim in claims):
+        if any(claim.disk_version >= shard.changed for claim in claims):
             return False  # every other node had left the shard before that backup was made
-        # A WAL that only the map disqualifies ends early, but has no gaps.
         furthest = max(returned.values())
-        has_gaps = all(self._claims[boot].is_incomplete for boot in returned if returned[boot] == furthest)
-        certain = 0 if has_gaps else furthest
-        if any(offer.copy.position > certain for offer in self._stale.of(number, members)):
+        if any(offer.copy.position > furthest for offer in self._stale.of(number, members)):
             return True
         if self.has_unreported_copy(number, shard, members):
             return True
-        is_node_missing = not all_reported or self._is_node_missing(claims, members, settings)
-        return is_node_missing and (is_whole or len(shard.replicas) < settings.replicas)
+        return not all_reported or self._is_node_missing(claims, members, settings)
 
     def _have_all_reported(self, members: Mapping[int, Member], fresh: AbstractSet[int], awake_ms: float) -> bool:
         are_fresh = all(boot in fresh for boot, member in members.items() if member.state == UP)
@@ -325,31 +311,6 @@ class DiskRejoin:
         if up < max([settings.nodes, *(claim.disk_nodes for claim in claims)]) or expected_after_restart(members):
             return True
         return any(departure.member.disk for departure in self._departures.missing())
-
-    def last_logged(
-        self,
-        number: int,
-        shard: Shard,
-        members: Mapping[int, Member],
-        fresh: AbstractSet[int],
-        awake_ms: float,
-        settings: ClusterSettings,
-    ) -> Offer | None:
-        """Return the stale copy from which a shard continues by itself, because its last replicas could not log.
-
-        They have acknowledged nothing without a WAL (SAFETY 70), so the copy lacks no write unless a WAL is ahead.
-        """
-        if any(members[boot].disk or members[boot].state != DEAD for boot in shard.replicas):
-            return None
-        own = self.waiting(number, shard, members)
-        stale = self._stale.of(number, members)
-        best = newest(stale)
-        if best is None or best.copy.is_incomplete or len(own) < len(shard.replicas):
-            return None
-        if any(copy.is_restored or copy.position > best.copy.position for _, copy in (*own, *stale)):
-            return None
-        is_missing = self._is_node_missing((self._claims[boot] for boot, _ in own), members, settings)
-        return best if self._have_all_reported(members, fresh, awake_ms) and not is_missing else None
 
     def _awaits_newer_map(self, returned: Collection[int], awake_ms: float) -> bool:
         """Return whether to wait for nodes that are no replicas, because the map may be stale (SAFETY 30).
@@ -383,15 +344,6 @@ class DiskRejoin:
             members[boot].name not in names and (members[boot].disk or members[boot].state != DEAD)
             for boot in replicas - formers
         )
-
-    def missing_replicas(self, shards: Iterable[Shard]) -> set[int]:
-        """Return the replicas of `shards` whose data no node has returned with.
-
-        A backup counts as that data only if all nodes were restored.
-        """
-        replicas = {boot for shard in shards for boot in shard.replicas}
-        claims = [claim for claim in self._claims.values() if not claim.is_restored] or self._claims.values()
-        return replicas.difference(*(claim.formers for claim in claims))
 
     def _may_resume(
         self, replicas: AbstractSet[int], returned: Iterable[int], members: Mapping[int, Member], awake_ms: float

@@ -1,7 +1,7 @@
 """Track the stale copies that nodes report, and give a lost shard to one if an operator says so (SAFETY 67).
 
 A stale copy lacks the writes that were acknowledged after its node fell out of sync. The manager cannot know whether
-there were any, so it uses such a copy by itself only if the last replicas could not log (`DiskRejoin.last_logged`).
+there were any, so it never uses such a copy by itself.
 """
 
 from __future__ import annotations

@@ -82,6 +82,7 @@ class MapAdoption:
     def _record_known_map(self, state: ClusterState, header: Header) -> None:
         if header.target == self._boot:  # any other frame may predate this manager and be stale
             state.recovery.record_known_map(header.sender)
+            state.recovery.holders.record_running(header.sender)
 
     def _check_unknown_map(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> bool:
         """Do the work of `check_version` for a node whose map is newer than the manager's, or has diverged from it."""
@@ -146,6 +147,7 @@ class MapAdoption:
             return
         is_unused = new.last_change == self._unused_change
         if old.version and (is_unused or not supersedes(new, state)):
+            _record_compared_holder(state, boot)
             if has_newer_settings(new, state):
                 state.settings = with_live_settings(settings, state.diverged.join_of(boot))
             is_harmless = is_unused or old.descends_from(new.last_change)
@@ -164,6 +166,7 @@ class MapAdoption:
             state.resets,
             factors=state.balancing.pressure.factors,
             cluster_version=self._foreign.versions.get(new.cluster, cluster_version.UNKNOWN),
+            is_doubtful=True,
         )
         if is_same_cluster:
             adopted = replace(
@@ -178,6 +181,14 @@ class MapAdoption:
         replaced = f"map {short_version(old.version)}" if old.version else "the lost state"
         text = f"adopted map {short_version(new.version)} from a member, replacing {replaced}"
         state.log.add("manager", text, version=new.version)
+
+
+def _record_compared_holder(state: ClusterState, boot: int) -> None:
+    """Record that the manager has seen the map of a node, and keeps its own."""
+    state.recovery.holders.record_running(boot)
+    join = state.diverged.join_of(boot)
+    if join is not None:
+        state.recovery.holders.record_successor(join)
 
 
 def supersedes(new: ShardMap, state: ClusterState) -> bool:

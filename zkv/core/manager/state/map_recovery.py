@@ -9,6 +9,8 @@ for silent members until they are marked down; after that it is enough that most
 the others might know a newer map, and the manager changes nothing until an operator declares dead the members that are
 permanently gone.
 
+If the state is known to be lost or restored, a majority is not enough (`unheard_holders`).
+
 Frames can be delayed for a long time, so one that was sent before the manager started proves nothing. Members therefore
 address their frames to the manager's boot id, and only frames addressed to the current one count.
 
@@ -20,6 +22,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from zkv.core.manager.event_log import join_names
+from zkv.core.manager.state.unheard_holders import UnheardHolders, describe_unheard
 from zkv.core.shardmap import DEAD, DOWN, UP, Member, ShardMap
 
 NO_MEMBERS_WAIT_MS = 10_000.0
@@ -41,8 +44,10 @@ forever.
 class MapRecovery:
     """The members heard since the manager started. `adopted` says whether the map was obtained from a member."""
 
-    def __init__(self, map: ShardMap, *, adopted: bool) -> None:
+    def __init__(self, map: ShardMap, *, adopted: bool, is_doubtful: bool = False) -> None:
+        """`is_doubtful` is as in `StoredState`."""
         self.adopted = adopted
+        self.holders = UnheardHolders(map, is_doubtful=is_doubtful, adopted=adopted)
         self.is_done = not map.version
         """Whether the manager may change the map. This is true from the start if there is no map yet."""
         self.is_sure = False
@@ -91,6 +96,10 @@ class MapRecovery:
         if self.is_held or self._awaits_newer_map(awake_ms):
             return False
         if self.listens_for_any_member(members):
+            return False
+        unheard = self.holders.boots()
+        if unheard:
+            self._stuck = awake_ms >= RESTART_WAIT_MS and all(members[boot].state != UP for boot in unheard)
             return False
         if missing:
             given_up = (DOWN, DEAD) if self._cluster_survived(members) else (DOWN,)
@@ -159,6 +168,11 @@ class MapRecovery:
         return self._stuck and not self.is_done
 
     @property
+    def unheard(self) -> list[int]:
+        """The members that must return with their data, or be given up by an operator, for the recovery to finish."""
+        return self.holders.boots() if self.is_stuck else []
+
+    @property
     def expects_restarts(self) -> bool:
         """Whether the manager has only just started, and may not yet have heard the nodes that started with it."""
         return not self.is_done and self._awake_ms < NO_MEMBERS_WAIT_MS
@@ -169,7 +183,9 @@ class MapRecovery:
         """
         if self.is_done:
             return None
-        missing = self._missing(members)
+        if self.unheard:
+            return describe_unheard(members[boot].name for boot in self.unheard)
+        missing = self._missing(members) or self.holders.boots()
         silent = join_names([members[boot].name for boot in missing])
         heard = f"{len(self._heard.intersection(self._expected))} of {len(self._expected)} members have responded"
         if not missing and is_starting:

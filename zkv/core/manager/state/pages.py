@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from zkv.core import cluster_version
@@ -103,6 +104,13 @@ class StatePages:
         self.stored = self.stored.intending(settings)
         return self.write([Persist(None)])
 
+    def mark_doubtful(self) -> dict[str, bytes]:
+        """Record that the state is a copy, which may be stale, and return the pages that this changes."""
+        if self.stored is None or not self.stored.map.version:
+            return {}
+        self.stored = replace(self.stored, is_doubtful=True)
+        return self.write([Persist(None)])
+
     def write(self, effects: Iterable[Effect]) -> dict[str, bytes]:
         """Apply `effects`, and return the pages that they change. Raises ZkvError if versions or epochs would not
         advance.
@@ -159,6 +167,8 @@ def _changed_pages(stored: StoredState, persist: Persist) -> dict[str, Any]:
             **release_0_7.stored_fields(stored.cluster_version),
         }
     }
+    if stored.is_doubtful:
+        pages["cluster"]["is_doubtful"] = True
     if stored.backups:
         pages["cluster"]["backups"] = [[report.to_wire(), since_ms] for report, since_ms in stored.backups]
     if stored.departures:
@@ -235,6 +245,7 @@ def _read(pages: Pages) -> StoredState:
         factors=about["factors"],
         cluster_version=version,
         is_converted=about.get("is_converted", False),
+        is_doubtful=about.get("is_doubtful", False),
         anchor=Anchor(*anchor) if anchor else anchor,
         users=UserTable.unpacked(body("users")) if about.get("has_users") else UserTable(),
         backups=tuple(

@@ -102,6 +102,10 @@ class Sqlite:
         if migrates:
             logger.info("migrated %s from format %s to format %d", self._path, manager_format4.FORMAT, FORMAT)
 
+    def file_id(self) -> bytes:
+        """Return a value that stays the same if the file is renamed, and differs for a copy that was made beside it."""
+        return b"%d" % self._path.stat().st_ino if isinstance(self._path, Path) else b""
+
     def _check_tables(self) -> bool:
         """Return whether the file has the tables of format 4. Raises UsageError if its format is unknown."""
         tables = sorted(name for (name,) in self._db.execute("SELECT name FROM sqlite_master WHERE type = 'table'"))

@@ -4,7 +4,7 @@ import pytest
 
 from zkv.core.manager.event_log import EventLog
 from zkv.core.manager.membership.departures import Departures
-from zkv.core.manager.shards.disk_rejoin import REJOIN_WAIT_MS, REPORT_WAIT_MS, DiskRejoin
+from zkv.core.manager.shards.disk_rejoin import REJOIN_WAIT_MS, DiskRejoin
 from zkv.core.manager.shards.stale_offers import Offer, StaleOffers, adopted_entry, newest
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import CopyReport, Join
@@ -47,41 +47,15 @@ class LostShard:
         )
         return changes.get(0)
 
-    def last_logged(self):
-        return self.rejoin.last_logged(0, SHARD, self.members, self.fresh, self.awake_ms, SETTINGS)
-
-
-DOUBTS = {
-    "replica had a disk": lambda lost: lost.members.update({FORMER: member(FORMER, "a", DEAD)}),
-    "replica is only silent": lambda lost: lost.members.update({FORMER: member(FORMER, "a", DOWN, disk=False)}),
-    "replica withdrew its WAL": lambda lost: lost.rejoin.claim(RESTARTED, Join("a", "tcp://a:1"), 0.0),
-    "WAL is ahead": lambda lost: lost.claim(8),
-    "WAL is a backup": lambda lost: lost.claim(7, restored=True),
-    "WAL knew more nodes": lambda lost: lost.claim(7, disk_nodes=3),
-    "copy has gaps": lambda lost: lost.stale.record(OTHER, 9, [copy_at(7, is_incomplete=True)]),
-    "copy is a backup": lambda lost: lost.stale.record(OTHER, 9, [copy_at(7, is_restored=True)]),
-    "node is absent": lambda lost: lost.members.update({ABSENT: member(ABSENT, "c", DEAD)}),
-    "node is not heard": lambda lost: lost.members.update({ABSENT: member(ABSENT, "c")}),
-    "reports are due": lambda lost: setattr(lost, "awake_ms", REPORT_WAIT_MS - 1),
-}
-
-
-@pytest.mark.parametrize("doubt", DOUBTS)
-def test_stale_copy_is_not_used_without_an_operator_if_it_may_lack_a_write(doubt):
-    lost = LostShard(had_disk=False)
-    lost.claim(7)
-    lost.stale.record(OTHER, 9, [copy_at(7)])
-    assert lost.last_logged() == Offer(OTHER, copy_at(7))
-    DOUBTS[doubt](lost)
-    assert lost.last_logged() is None
-
 
 @pytest.mark.parametrize("has_gaps", [False, True])
-def test_stale_copy_that_is_behind_holds_back_only_a_wal_with_gaps(has_gaps):
+def test_wal_that_was_not_written_to_the_end_is_only_offered_for_adoption(has_gaps):
     lost = LostShard(had_disk=False)
     lost.claim(7, has_gaps)
     lost.stale.record(OTHER, 9, [copy_at(5)])
-    assert (lost.restore() is None) == has_gaps
+    assert lost.restore() is None
+    offers = lost.rejoin.waiting(0, SHARD, lost.members) + lost.stale.of(0, lost.members)
+    assert newest(offers).boot == (OTHER if has_gaps else RESTARTED)
 
 
 def test_recent_wal_with_gaps_does_not_win_against_a_stale_copy():

@@ -160,21 +160,6 @@ def test_drained_node_with_the_only_copy_of_a_shard_does_not_leave() -> None:
     assert boot_of("A'") in harness.manager.roster.members
 
 
-@pytest.mark.parametrize(("back", "warns"), [("A", True), ("AB", False)])
-def test_status_warns_if_both_the_state_and_a_replica_were_lost(back: str, warns: bool) -> None:
-    harness = stopped("AB", replicas=2)
-    harness.manager.recovery.adopted = True
-    harness.report_dead("B")
-    for name in back:
-        rejoin(harness, f"{name}'", [name])
-    harness.run(2 * disk_rejoin.REJOIN_WAIT_MS)
-    assert all("A'" in names for names in replicas(harness))
-    warning = harness.manager.status().get("doubt")
-    assert bool(warning) == warns
-    if warns:
-        check_wording(warning)
-
-
 @pytest.mark.parametrize(("dead", "finishes"), [("C", True), ("BC", False)])
 def test_recovery_does_not_wait_for_a_disk_if_most_nodes_survived(dead: str, finishes: bool) -> None:
     harness = stopped()
@@ -202,12 +187,15 @@ def test_incomplete_copy_loses_to_a_complete_one_that_is_behind() -> None:
     assert replicas(harness) == ["C'", "C'"]
 
 
-def test_only_one_of_several_equal_incomplete_copies_is_used() -> None:
+def test_incomplete_copies_wait_for_an_operator() -> None:
     harness = stopped()
     for name, position in (("A", 9), ("B", 9), ("C", 7)):
         rejoin_incomplete(harness, name, position)
     harness.run(200)
-    assert sorted(replicas(harness)) == ["A'", "B'"]
+    harness.run(15_000)
+    assert harness.manager.status()["lost_shards"] == 2
+    harness.admin("adopt")
+    assert replicas(harness) == ["B'", "B'"]
 
 
 def test_client_with_a_map_from_an_undone_history_is_not_asked_for_it() -> None:
