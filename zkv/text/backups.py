@@ -42,10 +42,5 @@ def _lines(schedule: Mapping[str, Any]) -> Iterator[str]:
             "stays until you delete it: see what is missing with `zkv admin load FILE --dry-run`, and load only those "
             "keys with --key, --prefix or --if-absent"
         )
-    if schedule["protected"] >= schedule["protected_limit"]:
-        yield (
-            f"the limit of {schedule['protected_limit']} protected backups is reached, so the last backup before a "
-            "further loss is NOT PROTECTED: delete those that you do not need"
-        )
     if schedule["foreign"]:
         yield f"{directory} also holds {counted(schedule['foreign'], 'backup')} of other clusters; none is removed"

@@ -8,7 +8,7 @@ from typing import Any, Final
 import click
 
 from zkv.cli.common.admin_context import admin_options, open_admin_link, reporting_change, slow_admin_options
-from zkv.cli.common.options import EXIT_TIMED_OUT, CommandFailure, CommandGroup, confirm_or_refuse, yes_option
+from zkv.cli.common.options import EXIT_TIMED_OUT, CommandFailure, CommandGroup, confirm_loss, yes_option
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import print_result
 from zkv.core.locations import checked_namespace
@@ -119,7 +119,7 @@ def set_(
         if not yes and _is_stricter(old, new):
             warning = _warning_about(name, new, namespaces.listing())
             if warning:
-                confirm_or_refuse(warning, yes=yes, json_=json_)
+                confirm_loss(f"set it although {warning}", yes=yes, json_=json_)
         with reporting_change(1, "policy", "changed", json_):
             unconfirmed = namespaces.change(name, changes)
         lagging = namespaces.still_up(unconfirmed)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections import deque
 from typing import TYPE_CHECKING, Final
@@ -10,12 +9,12 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from zkv.cli.common.admin_context import admin_options, open_admin_link, reporting_change, slow_admin_options
-from zkv.cli.common.options import Command, confirm_or_exit, resolve_manager, yes_option
+from zkv.cli.common.options import Command, confirm_loss, resolve_manager, yes_option
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import Report, describe_tally, print_result, report_on_failure
 from zkv.cli.common.times import Time
 from zkv.dump.tally import WriteTally
-from zkv.errors import Unavailable, UsageError
+from zkv.errors import Unavailable
 from zkv.text.render import as_json, byte_count, counted
 
 if TYPE_CHECKING:
@@ -204,9 +203,7 @@ def declare_dead(manager: str | None, timeout: float, json_: bool, nodes: tuple[
         members = resolve_members(current, nodes, unheard)
         if not json_:
             echo(declare_dead_text(current, members, unheard))
-        if not yes and (json_ or not sys.stdin.isatty()):
-            raise UsageError(f"cannot ask for confirmation: pass --yes to declare these nodes dead in {where}")
-        confirm_or_exit(f"Declare these nodes permanently dead in {where}?", yes=yes)
+        confirm_loss(f"declare these nodes permanently dead in {where}", yes=yes, json_=json_)
         with reporting_change(len(members), "node", "declared dead", json_):
             reply = link.declare_dead([member.boot for member in members])
     if json_:
@@ -252,9 +249,7 @@ def drill(
     with open_admin_link(manager, timeout) as link:
         node = choose_target(link.status(), name, by)
         what = f"{fault} {node['name']} of the cluster at {manager}"
-        if not (yes or sys.stdin.isatty()):
-            raise click.UsageError(f"this would {what}: pass --yes to confirm")
-        confirm_or_exit(f"Really {what}? Writes of other clients will stall briefly.", yes=yes)
+        confirm_loss(f"{what}, which stalls writes briefly", yes=yes, json_=json_)
         if not json_:
             echo(f"drill: {what}, then wait for the cluster to heal")
         steps = DrillProgress(node["name"])

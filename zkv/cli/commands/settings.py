@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from zkv.cli.common.admin_context import open_admin_link, reporting_change, slow_admin_options
-from zkv.cli.common.options import Command, Size, confirm_or_refuse, yes_option
+from zkv.cli.common.options import Command, Size, confirm_loss, yes_option
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import print_result
 from zkv.core.node.memory.memory_limit import WRITE_THRESHOLD
@@ -108,7 +108,7 @@ def _confirm_lower_limit(
     name = max(used, key=used.__getitem__)
     result = "refuse writes" if new.eviction == "none" else "evict keys"
     warning = f"{name} holds {byte_count(used[name])}, and would {result} under a limit of {exact_size(limit)}"
-    confirm_or_refuse(warning, yes=yes, json_=json_)
+    confirm_loss(f"set it although {warning}", yes=yes, json_=json_)
 
 
 def _confirm_eviction(status: Mapping[str, Any], *, yes: bool, json_: bool) -> None:
@@ -116,7 +116,7 @@ def _confirm_eviction(status: Mapping[str, Any], *, yes: bool, json_: bool) -> N
     for row in status["namespaces"]:
         if row["eviction"] is None and (row["bytes"] or 0) > row["quota_bytes"]:
             warning = f"the namespace {row['name']} is over its quota, and would evict keys"
-            confirm_or_refuse(warning, yes=yes, json_=json_)
+            confirm_loss(f"set it although {warning}", yes=yes, json_=json_)
 
 
 def _wait_for_nodes(link: AdminLink, timeout_s: float) -> Sequence[NodeStatus]:

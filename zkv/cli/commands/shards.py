@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import re
-import sys
 from contextlib import nullcontext
 from typing import Final
 
 import click
 
 from zkv.cli.common.admin_context import admin_options, open_admin_link, reporting_change, slow_admin_options
-from zkv.cli.common.options import Command, confirm_or_exit, resolve_manager, yes_option
+from zkv.cli.common.options import Command, confirm_loss, resolve_manager, yes_option
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import print_result
 from zkv.errors import UsageError
@@ -96,11 +95,7 @@ def adopt_shards(
             absent = absent_disks(link.status())
             if absent:
                 echo(f"These nodes are not running, and may have newer data: {', '.join(absent)}")
-        if not yes and (json_ or not sys.stdin.isatty()):
-            raise UsageError(
-                f"cannot ask for confirmation: pass --yes to adopt these copies in the cluster at {manager}"
-            )
-        confirm_or_exit(f"Adopt these copies in the cluster at {manager}?", yes=yes)
+        confirm_loss(f"adopt these copies in the cluster at {manager}", yes=yes, json_=json_)
         with reporting_change(len(numbers), "shard", "adopted", json_):
             link.adopt(numbers, node, confirmed=copies)
     text = f"{counted(len(numbers), 'shard')} adopted: {spans(numbers)}"
@@ -161,9 +156,7 @@ def reset_shards(
             echo(loss_text(current, numbers, status))
             if any(not set(copy["shards"]).isdisjoint(numbers) for copy in status.get("stale_copies", ())):
                 echo(f"Running nodes have older copies, which are lost too. To use those instead, run {ADOPT_COMMAND}.")
-        if not yes and (json_ or not sys.stdin.isatty()):
-            raise UsageError(f"cannot ask for confirmation: pass --yes to discard this data of {where}")
-        confirm_or_exit(f"Discard this data of {where}?", yes=yes)
+        confirm_loss(f"discard this data of {where}", yes=yes, json_=json_)
         # Reset only the shards that were shown, not any that have been lost since.
         with reporting_change(len(numbers), "shard", "reset", json_):
             done = link.reset(numbers)

@@ -16,8 +16,8 @@ from zkv.core.manager.event_log import EventLog
 
 SCHEDULES_KEPT: Final = 16
 """Maximum number of schedules. A further one replaces the one that has been silent for longest."""
-PROTECTED_LIMIT: Final = 10
-"""Maximum number of protected backups of a cluster in one directory."""
+_NO_LIMIT: Final = 2**31 - 1
+"""Protected backups have no limit, but a client of cluster version 7 reads one from the status."""
 MIN_GRACE_S: Final = 60.0
 GRACE_FRACTION: Final = 0.25
 """The part of the interval by which a backup may be late before it is overdue, if that exceeds `MIN_GRACE_S`."""
@@ -108,7 +108,7 @@ def _describe(entry: StoredBackup, cluster_ms: int) -> dict[str, Any]:
         "error": report.error or None,
         "overdue": report.every_s is not None and waited_s > _allowed_age_s(report.every_s, duration_s),
         "protected": report.protected,
-        "protected_limit": PROTECTED_LIMIT,
+        "protected_limit": _NO_LIMIT,
         "newest_protected": report.newest_protected or None,
         "foreign": report.foreign,
     }

@@ -4,7 +4,7 @@ import pytest
 
 from tests.unit.core.manager.harness import CLUSTER, ManagerHarness
 from zkv.core.backups import TEXT_LIMIT, BackupReport, GoodBackup
-from zkv.core.manager.admin.backup_reports import PROTECTED_LIMIT, SCHEDULES_KEPT, BackupReports
+from zkv.core.manager.admin.backup_reports import SCHEDULES_KEPT, BackupReports
 from zkv.core.manager.effects import Persist
 from zkv.core.manager.event_log import EventLog
 from zkv.core.manager.state.pages import StatePages
@@ -66,13 +66,13 @@ def test_restarted_process_erases_neither_the_last_good_backup_nor_the_failure()
     assert [(row["directory"], row["file"], row["error"]) for row in shown(harness)] == [("/other", None, None)]
 
 
-@pytest.mark.parametrize("count", [1, PROTECTED_LIMIT])
-def test_status_advises_a_dry_run_and_says_when_no_further_backup_can_be_protected(count):
+@pytest.mark.parametrize("count", [1, 50])
+def test_status_advises_a_dry_run_for_any_number_of_protected_backups(count):
     harness = ManagerHarness()
     send(harness, GOOD._replace(protected=count, newest_protected="full.zkv"))
     text = "\n".join(backup_lines(harness.manager.status()))
     assert "--dry-run" in text
-    assert ("NOT PROTECTED" in text) == (count == PROTECTED_LIMIT)
+    assert "NOT PROTECTED" not in text
 
 
 def test_backup_of_another_cluster_is_not_shown():
