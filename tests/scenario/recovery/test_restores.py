@@ -11,7 +11,7 @@ from zkv.core.manager.admin.commands import execute
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Admin
-from zkv.core.shardmap import shard_of
+from zkv.core.shardmap import DEAD, shard_of
 from zkv.text.next_steps import next_steps
 
 OLD, NEW = ({f"key{number}": value for number in range(20)} for value in ("old", "new"))
