@@ -32,6 +32,7 @@ __all__ = [
     "HOLD_MODES",
     "MANAGER",
     "RESIZE",
+    "WRITES",
     "Autoscale",
     "ClusterSpec",
     "Remote",
@@ -51,6 +52,8 @@ DISK: Final = "disk"
 """The subject of the warning that some nodes refuse writes because of their disks."""
 RESIZE: Final = "resize"
 """The subject of the warning that a start has not reached its new numbers of nodes and replicas."""
+WRITES: Final = "writes"
+"""The subject of the warning that too few nodes are running for a write."""
 
 
 def node_names(nodes: int) -> list[str]:

@@ -50,7 +50,7 @@ from zkv.launcher.parent_watch import ParentWatch
 from zkv.launcher.partitions import Partitions
 from zkv.launcher.processes import Child, Process
 from zkv.launcher.shutdown import Shutdown
-from zkv.launcher.spec import BACKUP, DISK, MANAGER, RESIZE, ClusterSpec, NodeTraits
+from zkv.launcher.spec import BACKUP, DISK, MANAGER, RESIZE, WRITES, ClusterSpec, NodeTraits
 from zkv.launcher.start_wait import StartWait
 from zkv.launcher.start_watch import StartWatch
 from zkv.runtime.signals import hangup_means_exit
@@ -91,6 +91,8 @@ class Supervisor(ABC):
         self._is_resizing = spec.resizes
         self._drained: list[str] = []
         """The surplus nodes that this start has drained."""
+        self._min_in_sync = 1
+        """How many replicas a write needs, according to the manager."""
         self._manager_endpoint = ""
         self._has_run = False
         """Whether the phase has been "running"."""
@@ -315,6 +317,7 @@ class Supervisor(ABC):
     def _on_served(self, status: dict[str, Any]) -> None:
         if "doubt" in status:
             self._warnings[MANAGER] = status["doubt"]
+        self._min_in_sync = status.get("min_in_sync", 1)
         self._warn_of_disks(status)
         logger.info("every shard is served")
         self._enter_running()
@@ -378,6 +381,12 @@ class Supervisor(ABC):
         self._finish_start()
 
     def _finish_start(self) -> None:
+        running = sum(node.up for node in self.nodes.children())
+        if running < self._min_in_sync:
+            self._warnings[WRITES] = (
+                f"each one needs {self._min_in_sync} replicas, which is more than the running nodes: repair the others "
+                "and run `zkv launch restart NAME`, or add nodes with `zkv launch add`"
+            )
         self._start_backups()  # after a resize, because a dump delays the moves of primaries
         self._on_ready(self.status())
         if self.spec.autoscale is not None:

@@ -4,7 +4,6 @@ A neighbour shares its network. The host does not, as on a Mac, and has only for
 """
 
 import asyncio
-import json
 import socket
 import subprocess
 import sys
@@ -231,7 +230,8 @@ def test_secret_guards_every_port_even_with_insecure(container):
     assert "the gateway uses no TLS" in output
     secret = str(container.run_dir / "data" / "secret")
     password = succeed("admin", "secret", "text", secret).strip()
-    token = json.loads(container.launch("status", "--json"))["web"]["address"].partition("?")[2]
+    token = container.launch("env", "--web").strip().partition("?")[2]
+    assert token not in output + container.launch("status", "--json")
     with container.network.entered(NEIGHBOUR):
         with Client(container.manager, WAIT_S) as kv, pytest.raises(ZkvError, match="requires a secret"):
             kv.get("a")

@@ -143,6 +143,7 @@ TURNED_ON = {
     "--eviction lru --overflow disk": {"eviction": "lru", "overflow": "disk"},
     "--on-loss reset --loss-grace 600": {"on_loss": "reset", "loss_grace_s": 600},
     "--fill-bytes-per-s 50000000": {"fill_bytes_per_s": 50_000_000},
+    "--min-in-sync 3": {"min_in_sync": 3},
     "--dead-ms 30000": {"dead_ms": 30_000},
     "--respawn --no-manager-restart": {"respawn": True, "manager_restart": False},
     "--autoscale 3:3": {"autoscales": True},
@@ -155,6 +156,7 @@ TURNED_ON = {
 TURNED_OFF = {
     "--nodes 2 --rep 1": {"names": 2, "replicas": 1},
     "--zones x --weights 1": {"zone": ["x", "x"], "weight": [1, 1]},
+    "--min-in-sync 0": {"min_in_sync": 1},
     "--durability process": {"durability": ["process"] * 2},
     "--memory-limit 0": {"limit_bytes": [0, 0]},
     "--eviction none --overflow none --on-loss keep": {"eviction": "none", "overflow": "none", "on_loss": "keep"},

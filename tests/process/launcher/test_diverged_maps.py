@@ -39,7 +39,7 @@ def diverge(cluster, data):
 @contextmanager
 def serve_side(data):
     """Start the cluster on the directories that are left, and reset the shards that they lack."""
-    with LocalCluster(data_dir=data) as cluster:
+    with LocalCluster(data_dir=data, allow_lost_shards=True) as cluster:
         eventually(lambda: command(cluster, "admin", "reset-shards", "--all-lost", "--yes"), "the shard is reset")
         assert "diverged" not in cluster.wait_healthy()
         yield cluster

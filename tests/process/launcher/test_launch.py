@@ -495,7 +495,8 @@ def test_port_of_dead_manager_is_released_with_no_manager_restart(launch: Launch
     cluster.command("kill", "manager")
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", port))
-    manual = command("manager", "--state-dir", str(cluster.run_dir / "state"), "--bind", endpoint)
+    secret = json.loads((cluster.run_dir / "cluster.json").read_text())["secret"]
+    manual = command("manager", "--state-dir", str(cluster.run_dir / "state"), "--bind", endpoint, "--secret", secret)
     with subprocess.Popen(manual, env=environment(), stderr=subprocess.DEVNULL) as manager:
         try:
             eventually(lambda: run("client", "get", "key1", ZKV_MANAGER=endpoint).returncode == 0, "the manager serves")

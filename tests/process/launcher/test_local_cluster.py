@@ -11,10 +11,12 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
 from tests.process.support import NO_FAILOVER, STEADY, WAIT_S, environment, eventually, gone, is_up, succeed
+from tests.support.gateway import OK, RawClient
 from tests.support.wording import check_wording, raises
 from zkv import LocalCluster
 from zkv.errors import LaunchError, NotRunning, SettingError
@@ -280,3 +282,11 @@ def test_client_without_a_subscription_finds_the_new_primary(local_cluster: Make
         cluster.kill(second.server)
         third = kv.put("key1", "value3")
         assert third.server not in (first.server, second.server)
+
+
+def test_gateway_url_of_a_cluster_with_data_has_the_password(tmp_path):
+    with LocalCluster(1, shards=4, data_dir=tmp_path / "data", gateway=True, **STEADY) as cluster:
+        url = urlsplit(cluster.gateway_url)
+        with RawClient(url.port) as ask:
+            assert "NOAUTH" in str(ask("SET", "key", "value"))
+            assert ask("AUTH", url.password) == ask("SET", "key", "value") == OK

@@ -104,15 +104,17 @@ def limits_peers(cluster):
 def serves_page(*flags):
     def check(cluster):
         web = cluster.processes()["web"]
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(web["address"], timeout=WAIT_S) as page:
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor())
+        with opener.open(cluster.launch("env", "--web").strip(), timeout=WAIT_S) as page:
             return page.status == 200 and {word for word in cluster.command_line(web) if "--allow" in word} == {*flags}
 
     return check
 
 
 def serves_redis_clients(cluster):
-    with RawClient(urlsplit(cluster.processes()["gateway"]["address"]).port) as ask:
-        return ask("SET", "key", "value") == OK
+    url = urlsplit(cluster.launch("env", "--gateway").strip())
+    with RawClient(url.port) as ask:
+        return ask("AUTH", url.password) == ask("SET", "key", "value") == OK
 
 
 def makes_backup(count):
@@ -136,7 +138,7 @@ def resets_lost_shards(cluster):
 
 
 def plain(cluster):
-    return not cluster.secret and "web" not in cluster.processes()
+    return cluster.secret and "web" not in cluster.processes()
 
 
 ROWS = {
@@ -145,9 +147,12 @@ ROWS = {
     "--rep 6": REFUSED,
     "--port 0": lambda cluster: not cluster.processes()["manager"]["endpoint"].endswith(":5550"),
     "--bind 127.0.0.2": lambda cluster: all("//127.0.0.2:" in endpoint for endpoint in cluster.nodes("endpoint")),
-    "--bind 0.0.0.0": REFUSED,
+    "--bind 0.0.0.0 --no-secure": REFUSED,
+    "--bind 0.0.0.0 --gateway": REFUSED,
+    "--bind 0.0.0.0 --web": REFUSED,
     "--bind 0.0.0.0:5550 --insecure": REFUSED,
-    "--insecure": INEFFECTIVE,
+    "--insecure": lambda cluster: not cluster.secret,
+    "--no-secure": lambda cluster: not cluster.secret,
     "--heartbeat-port 5551 --map-port 5551": REFUSED,
     "--map-port 5562 --port-range 5560-5579": REFUSED,
     "--port-range 5560": REFUSED,
@@ -173,6 +178,7 @@ ROWS = {
     "--data-dir {tmp}/elsewhere": lambda cluster: (cluster.run_dir.parent / "elsewhere/server1/format").exists(),
     "--data-dir {tmp}/elsewhere --durability none": INEFFECTIVE,
     "--durability disk": durable("disk"),
+    "--durability process": durable("process"),
     "--durability none": lambda cluster: not any(cluster.nodes("disk")),
     "--secure": lambda cluster: cluster.secret,
     "--secret {tmp}/given.secret": lambda cluster: cluster.secret.endswith("given.secret"),
@@ -244,7 +250,10 @@ ROWS = {
 """Options -> what must follow: a refusal, a warning, or a check of the running cluster. `has` is for the settings
 whose effects the scenarios and the simulator test.
 """
-DEFAULTS = {"--port 0", "--detach", "--run-dir {tmp}/run", "--no-autoscale", "--no-shard-map", "--no-backup"}
+DEFAULTS = {
+    *("--port 0", "--detach", "--run-dir {tmp}/run", "--durability disk"),
+    *("--no-autoscale", "--no-shard-map", "--no-backup"),
+}
 """Rows that ask for what every test here has anyway."""
 
 
@@ -305,6 +314,21 @@ def test_option_reaches_the_launcher_without_a_warning(row, pretend):
 def test_detached_start_fails_if_some_shards_are_not_served(pretend):
     result, _ = pretend("", lacks_data=True)
     assert (result.exit_code, "is ready" in result.stdout) == (3, False)
+
+
+def test_detached_start_fails_if_too_few_nodes_run_for_a_write(tmp_path):
+    options = "start", "--detach", "--port=0", "--nodes=3", "--shards=4", "--suspect-ms=2000", "--dead-ms=4000"
+    here = {"ZKV_RUN_DIR": str(tmp_path / "run")}
+    try:
+        succeed("launch", *options, **here)
+        succeed("launch", "stop", **here)
+        for name in ("server2", "server3"):
+            (tmp_path / "run/data" / name / "format").write_text("zkv node log 999\n")
+        started = run("launch", *options, **here)
+        assert (started.returncode, "is ready" in started.stdout) == (3, False), started.stdout + started.stderr
+        assert "zkv launch restart NAME" in started.stdout
+    finally:
+        run("launch", "stop", **here)
 
 
 def check_cluster(row, check, tmp_path):

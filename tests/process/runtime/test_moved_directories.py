@@ -7,6 +7,7 @@ import pytest
 from tests.process.runtime.test_stale_copies import servers  # noqa: F401
 from tests.process.support import STEADY, WAIT_S, eventually
 from zkv import LocalCluster
+from zkv.errors import LaunchError
 from zkv.runtime.wal.node_directory import is_copy
 
 ITEMS = {f"key{number}": number for number in range(100)}
@@ -66,7 +67,9 @@ def test_launcher_starts_with_one_moved_directory_and_can_restore_it_later(tmp_p
         kv.mput(ITEMS)
     move(tmp_path / "data/server1")
     shutil.rmtree(tmp_path / "data/.server1")
-    with pytest.warns(RuntimeWarning, match="server1"), LocalCluster(**options) as cluster:
+    with pytest.raises(LaunchError, match="server1"):
+        LocalCluster(**options)
+    with pytest.warns(RuntimeWarning, match="server1"), LocalCluster(**options, allow_lost_shards=True) as cluster:
         assert [copy["node"] for copy in cluster.health()["stale_copies"]] == ["server1"]
     with LocalCluster(**options, restore=True) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         assert kv.mget(list(ITEMS)) == list(ITEMS.values())

@@ -32,7 +32,7 @@ from zkv.launcher.files.resume import DEFAULT_PORT, Options
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.fixed_ports import PORT_OPTIONS
 from zkv.launcher.ports import parse_bind
-from zkv.launcher.spec import HOLD_MODES, RESIZE, Autoscale, ClusterSpec, Remote, web_flags
+from zkv.launcher.spec import HOLD_MODES, RESIZE, WRITES, Autoscale, ClusterSpec, Remote, web_flags
 from zkv.runtime.files.places import expand_home
 from zkv.runtime.logs.options import LogOptions
 
@@ -421,6 +421,10 @@ def start(
             raise click.UsageError("--bind (ZKV_BIND) cannot be used with --on, which chooses each machine's address")
         kept = str(directory.path / ("ssh" if on.startswith("ssh:") else "slurm"))
         remote, size, fresh = _resolve_remote(settings, directory, kept, data_dir, durability, fresh=fresh)
+        if remote.state and not insecure:
+            from zkv.runtime.manager.stores.etcd import refuse_clear_password
+
+            refuse_clear_password(remote.state)
         nodes = size if nodes is None else nodes
         secure = True
         respawn = True
@@ -495,6 +499,8 @@ def start(
             ready(status)
             if "lacks_data" in status:
                 raise CommandFailure("the cluster keeps running, but does not serve every shard: see `zkv status`", 3)
+            if WRITES in status.get("warnings", ()):
+                raise CommandFailure("the cluster keeps running, but has too few nodes for writes: see `zkv status`", 3)
             if RESIZE in status.get("warnings", ()):
                 raise CommandFailure("the cluster keeps running, but has not reached its new size: see `zkv status`", 3)
         elif print_logs:

@@ -16,7 +16,7 @@ from zkv.errors import SettingError
 from zkv.launcher.files.ineffective import ineffective_options
 from zkv.launcher.files.resume import Options
 from zkv.launcher.files.rundir import RunDir, display_path
-from zkv.launcher.spec import DISK, RESIZE, ClusterSpec
+from zkv.launcher.spec import DISK, RESIZE, WRITES, ClusterSpec
 from zkv.text.render import counted
 
 if TYPE_CHECKING:
@@ -95,7 +95,7 @@ def print_ready(
         copies = f"with shards placed by {spec.shard_map}"
     is_resized = RESIZE not in status.get("warnings", ())
     size = counted(spec.nodes if is_resized else len(status["nodes"]), "node")
-    is_ready = is_resized and "lacks_data" not in status and DISK not in status.get("warnings", ())
+    is_ready = is_resized and "lacks_data" not in status and {DISK, WRITES}.isdisjoint(status.get("warnings", ()))
     lines = [
         f"A cluster of {size} {copies} is {'ready' if is_ready else 'running'}.",
         *(f"{name} was drained: its data has moved to the other nodes." for name in status.get("drained", ())),

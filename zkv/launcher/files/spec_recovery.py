@@ -6,6 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from zkv.core.cluster_version import chosen_settings
 from zkv.core.settings import ClusterSettings
 from zkv.errors import ZkvError
 from zkv.launcher.spec import MANAGER, NodeTraits
@@ -51,5 +52,5 @@ def _settings(data_dir: Path, nodes: list[Path]) -> dict[str, Any]:
         with suppress(ZkvError, OSError, ValueError):
             for cluster, settings in recorded_starts(node):
                 if cluster:
-                    return dict(ClusterSettings.from_wire(settings).to_wire())
+                    return dict(chosen_settings(settings).to_wire())
     return {}

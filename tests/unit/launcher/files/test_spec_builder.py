@@ -15,6 +15,7 @@ from zkv.core.limits import MIB
 from zkv.launcher.files.datadir import spec_files
 from zkv.launcher.files.resume import Options
 from zkv.launcher.files.spec_builder import build_spec
+from zkv.launcher.scratch import SCRATCH_ENV
 from zkv.launcher.spec import Autoscale, ClusterSpec, NodeTraits
 
 SAME_OPTIONS = [
@@ -305,6 +306,13 @@ def test_replicas_of_a_plan_without_wanted_replicas_count_as_given(tmp_path):
 def test_weaker_durability_and_security_last_for_one_start(tmp_path, starts):
     specs = {flags: store_start(tmp_path, flags) for flags in starts}
     assert {flags: (spec.durability, spec.secure) for flags, spec in specs.items()} == starts
+
+
+def test_only_the_cluster_of_zkv_scratch_needs_no_secret_and_no_sync(tmp_path, monkeypatch):
+    monkeypatch.setenv(SCRATCH_ENV, str(tmp_path))
+    starts = (tmp_path, ""), (tmp_path, "--data-dir lasting"), (tmp_path / "other", "")
+    specs = [spec_of_command(*start) for start in starts]
+    assert [(spec.secure, spec.durability) for spec in specs] == [(False, "process"), (True, "disk"), (True, "disk")]
 
 
 @pytest.mark.parametrize(("value", "is_secure"), [("1", False), ("true", False), ("0", True), ("", True)])
