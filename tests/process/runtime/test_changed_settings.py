@@ -27,7 +27,7 @@ def test_restarted_manager_applies_or_explains_its_variables():
     with Children() as children:
         children.start("node", command("node", "--name=a", f"--manager={endpoint}"))
         for number, (variables, logged, eviction) in enumerate(starts):
-            process = children.start(f"manager{number}", ["env", *variables, *manager])
+            process = children.start(f"manager{number}", ["env", "ZKV_INSECURE=1", *variables, *manager])
             wait_for_log(children, f"manager{number}", logged)
             with AdminLink(endpoint, timeout_s=WAIT_S) as link:
                 eventually(lambda: link.status()["health"] == "healthy", "the cluster is healthy")

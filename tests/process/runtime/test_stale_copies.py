@@ -67,6 +67,7 @@ def servers(tmp_path):
     servers = Servers(tmp_path)
     try:
         options = "--nodes", "3", "--shards", "16", "--founding", "--in-memory", *as_flags(TIMINGS)
+        options += ("--min-in-sync=1",)  # the tests write until the last node stops
         servers.spawn("manager", "manager", "--bind", servers.manager, *options)
         for name in NAMES:
             servers.start(name)
