@@ -52,7 +52,7 @@ def disk(mount, monkeypatch):
 
 @pytest.fixture
 def wal(disk):
-    """A WAL that keeps the segments 1 and 2 for file backups, and segment 3 for a stale copy."""
+    """A WAL that has deleted the segments 1 and 2, and keeps segment 3 for a stale copy."""
     with closing(WalWriter(disk.path / "node")) as wal:
         wal.begin(HEADER)
         for _ in range(3):
@@ -61,29 +61,14 @@ def wal(disk):
         wal.retired.held = frozenset([range(3, 4)])
         wal.retire(4)
         wal.check()
-        assert list(segment_files(wal.path)) == [1, 2, 3, 4]
+        assert list(segment_files(wal.path)) == [3, 4]
         yield wal
 
 
 @pytest.mark.every_commit
-def test_refused_append_takes_the_room_of_retired_segments_but_not_of_stale_copies(disk, wal):
-    with wal._files_lock:  # keeps the background thread from deleting them
-        disk.fill()
-        assert wal.append(bytes(MIB // 2), lambda: HEADER)
-        assert (list(segment_files(wal.path)), wal.room.is_full) == ([3, 4], False)
-
-
-@pytest.mark.every_commit
-def test_idle_wal_gives_up_its_retired_segments_when_the_quota_is_used_up(disk, wal):
+def test_wal_that_has_met_its_quota_outlasts_a_short_exhaustion_of_it(disk, wal):
     disk.fill()
-    wal.check()
-    assert list(segment_files(wal.path)) == [3, 4]
-
-
-@pytest.mark.every_commit
-def test_wal_without_retired_segments_outlasts_a_short_exhaustion_of_its_quota(disk, wal):
-    disk.fill()
-    wal.check()
+    assert wal.append(bytes(MIB // 2), lambda: HEADER)
     disk.free()
     with wal._files_lock:
         wal.measure()

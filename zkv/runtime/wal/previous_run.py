@@ -69,7 +69,7 @@ class PreviousRun:
                 logger.info("deleting %s, which was never synced", file)
                 file.unlink()
             elif number not in found.sizes:
-                retired.add(number, size, keep=True)
+                retired.add(number)
             else:
                 if size > found.sizes[number]:
                     logger.info("truncating the unfinished end of %s at byte %d", file, found.sizes[number])

@@ -311,15 +311,6 @@ class WalReader:
         has_own_extent = is_original and bool(self.extent.last)
         self._select(trusts_extent=self.extent.is_closed or has_own_extent)
 
-    @property
-    def ends_early(self) -> bool:
-        """Whether `extent` reaches beyond the segments.
-
-        That is normal for a copy that was taken during writes, and cannot be distinguished from a copy that has lost
-        its end.
-        """
-        return not self.gap and max(self.sizes.items(), default=(0, 0)) < self.extent.end
-
     def _exclude_foreign(self) -> None:
         created = {number: created_ns_of(file) for number, file in self.files.items()}
         latest = max(created.values())

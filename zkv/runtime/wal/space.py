@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from zkv.core.disk_room import LEAVE_FREE, MIB
-from zkv.runtime.files.reserve import KEPT_FILES, UNIT_BYTES, Reserve, is_short_of_space
+from zkv.runtime.files.reserve import KEPT_FILES, Reserve, is_short_of_space
 
 logger = logging.getLogger("zkv.node")
 
@@ -55,20 +55,7 @@ class WalReserves:
         if self.has_hidden_limit or is_short_of_space(self._directory):
             return
         self.has_hidden_limit = True
-        logger.warning(
-            "the disk of %s has refused space that it shows as free, as under a quota: until it restarts, the node "
-            "keeps no replaced files for file backups",
-            self._directory,
-        )
-
-    def look_for_hidden_limit(self) -> None:
-        """Try to allocate a little space, so that a node without writes also notices a quota that is used up."""
-        if self.has_hidden_limit:
-            return
-        self.spare.resize(UNIT_BYTES)
-        if self.spare.is_refused:
-            self.on_refusal()
-        self.spare.release(UNIT_BYTES)
+        logger.warning("the disk of %s has refused space that it shows as free, as under a quota", self._directory)
 
     def size(self, *, both: bool) -> int:
         """Return what is left of the reserve for appends, or of both."""

@@ -7,8 +7,8 @@ with a sync. In addition, a background thread syncs every second, checks that th
 
 The WAL is append-only and its index is in memory, as in Bitcask (Sheehy and Smith, 2010). `zkv.runtime.wal.segments`
 defines the files. Each segment starts with a header, so older segments are needed only for their entries, and
-`zkv.runtime.wal.compaction` can retire them. `zkv.runtime.wal.retired_segments` keeps those for file backups and stale
-copies (SAFETY 67).
+`zkv.runtime.wal.compaction` can retire them. `zkv.runtime.wal.retired_segments` keeps those that hold stale copies
+(SAFETY 67).
 
 Only the *writing thread* appends, rolls and retires. While the node runs, that is the thread of
 `zkv.runtime.wal.write_queue`. Both it and the background thread sync, measure and set `failure`. A thread that needs
@@ -70,10 +70,6 @@ RELEASE_ATTEMPTS: Final = 16
 """How often a write is repeated if other processes take the space that a reserve has released for it."""
 SYNC_S: Final = 1.0
 """Interval between background syncs."""
-RETIRED_PART: Final = 0.1
-"""Retired segments may use at most this fraction of the free space that copies may take."""
-RETIRED_BYTES: Final = 64 * SEGMENT_BYTES
-"""Retired segments are also limited to this total size, or to the size of the WAL if that is larger."""
 _IF_SLOW: Final = {
     "process": "a power failure can lose more than the last second of writes, and a stop waits for the disk",
     "disk": "writes wait until other replicas continue without this disk, and a stop waits for it",
@@ -319,17 +315,16 @@ class WalWriter:
             first += 1  # the WAL begins with the segment that is being created
         return Checkpoint(first, self._created_ns).packed()
 
-    def retire(self, before: int, *, keep: bool = True) -> None:
+    def retire(self, before: int) -> None:
         """Retire the segments below `before`, whose live entries have all been appended again.
 
-        They are deleted after `retired_segments.RETIRED_S`, or after the next background sync if `keep` is false. An
-        I/O error sets `failure`.
+        They are deleted after the next background sync. An I/O error sets `failure`.
         """
         if self.failure is not None:
             return
         with self.segments.lock, self._catch_io_errors():
-            for number, size in self.segments.take_before(before):
-                self.retired.add(number, size, keep=keep)
+            for number, _ in self.segments.take_before(before):
+                self.retired.add(number)
             with suppress(NoRoom):  # deleting the segments makes room, and the next roll or retirement writes it
                 self._write(self._checkpoint(), both_reserves=True)
         self._syncer.wake()
@@ -358,7 +353,7 @@ class WalWriter:
                 if error.errno not in NO_SPACE:
                     raise
             self.reserves.on_refusal()
-            if self.retired.unlink_deletable() or self.reserves.spare.release(size):
+            if self.reserves.spare.release(size):
                 continue
             has_released = self.reserves.release(size, both=both)
             self.room = LEAVE_FREE.room(0, self.reserves.appends.bytes)
@@ -397,7 +392,7 @@ class WalWriter:
                 self.synced_appends = appended
 
     def _sync_and_record(self, *, is_closed: bool = False) -> None:
-        """Sync, record the extent, and then delete the retired segments that are due. Raises OSError."""
+        """Sync, record the extent, and then delete the retired segments that are not needed. Raises OSError."""
         with self.segments.lock:
             first = self.segments.oldest()
         held = self.retired.held
@@ -406,22 +401,9 @@ class WalWriter:
         self._extent.record(Extent(first, *self._synced, is_closed))
         self._delete_retired()
 
-    def _delete_retired(self, *, everything: bool = False) -> None:
-        deletable = self.retired.deletable()
-        if not deletable:
-            return
-        most_bytes = self._most_retired_bytes()
+    def _delete_retired(self) -> None:
         refill = partial(self.measure, leave_bytes=0)  # compaction takes back all that it has spent
-        self.retired.delete_due(deletable, most_bytes, refill, everything=everything)
-
-    def _most_retired_bytes(self) -> int:
-        """Return how much space the segments that are kept only for file backups may take."""
-        with self.segments.lock:
-            most_bytes = max(RETIRED_BYTES, self.segments.size())
-        self.reserves.look_for_hidden_limit()
-        if self.reserves.has_hidden_limit:
-            most_bytes = 0
-        return min(most_bytes, int(RETIRED_PART * (self.free_bytes() - LEAVE_FREE.copies_bytes)))
+        self.retired.delete_unneeded(refill)
 
     def _check_files(self) -> None:
         """Raise OSError if a file of the WAL was deleted, replaced or truncated, or the disk became read-only."""
@@ -448,7 +430,7 @@ class WalWriter:
                 with self.watchdog.background:
                     self._sync_and_record()
             elif self._lock.is_held():
-                self._delete_retired(everything=True)
+                self._delete_retired()
             self.measure()
 
     # --- failures ----------------------------------------------------------------------------------------------------
@@ -511,7 +493,7 @@ class WalWriter:
 
     def finish_rewrite(self) -> None:
         """Retire the segments from before the rewrite, and sync its entries. An I/O error sets `failure`."""
-        self.retire(self.rewritten_from, keep=False)
+        self.retire(self.rewritten_from)
         self._lacks_entries = False
         self.check()
 

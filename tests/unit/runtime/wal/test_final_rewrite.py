@@ -12,7 +12,7 @@ from zkv.core.node.wal.rewrite import session_rows
 from zkv.core.protocol.messages import CopyReport
 from zkv.core.shardmap import shard_of
 from zkv.runtime.files.disk_watchdog import DiskWatchdog
-from zkv.runtime.wal import final_rewrite, retired_segments, writer
+from zkv.runtime.wal import final_rewrite, writer
 from zkv.runtime.wal.maintenance import Maintenance
 from zkv.runtime.wal.writer import WalWriter
 
@@ -59,7 +59,7 @@ def stopping(tmp_path, monkeypatch):
 
 def test_start_after_a_stop_replays_no_history(stopping):
     assert stopping.restart() < HISTORY_BYTES / 20
-    assert (stopping.wal.path / "00000001.wal").exists(), "a file backup in progress may need it"
+    assert not (stopping.wal.path / "00000001.wal").exists()
 
 
 @pytest.mark.parametrize("limit", ["LIMIT_S", "MAX_LIVE_BYTES"])
@@ -83,8 +83,7 @@ def test_failed_rewrite_at_a_stop_leaves_a_complete_wal(stopping, monkeypatch, c
     assert stopping.restart() > HISTORY_BYTES
 
 
-def test_segments_of_a_copy_that_became_stale_in_the_last_step_are_kept_but_not_replayed(stopping, monkeypatch):
-    monkeypatch.setattr(retired_segments, "RETIRED_S", 0.0)
+def test_segments_of_a_copy_that_became_stale_in_the_last_step_are_kept_but_not_replayed(stopping):
     node, storage = stopping.node, stopping.node.state.storage
     storage.set_aside(StaleCopy(CopyReport(0, storage.store.positions[0], 2, 1, node.boot, 0, False, False), 1))
     node.wal.repeat_header()

@@ -20,7 +20,7 @@ def wal(tmp_path):
             wal.append(BODY, lambda: HEADER)
             wal.roll(HEADER)
         wal.retired.held = frozenset([HELD])
-        wal.retire(4, keep=False)
+        wal.retire(4)
         wal.check()
         yield wal
 

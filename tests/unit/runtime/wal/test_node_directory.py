@@ -126,22 +126,18 @@ def test_start_after_a_clean_stop_clears_the_closed_mark(start) -> None:
 
 
 @pytest.mark.parametrize("extent", ["older", "newer", "missing"])
-def test_copy_listed_before_compaction_has_all_earlier_writes(start, tmp_path, extent) -> None:
+def test_accepted_copy_of_a_running_node_has_all_its_writes(start, tmp_path, extent) -> None:
     node = start()
     node.write(20, keys=20)
     copy = copy_files(node.path, tmp_path / "copy", ["extent"] * (extent == "older"))
     node.write(100, keys=20)
-    names, before = [file.name for file in segment_files(node.path).values()], node.entries()
-    while node.wal.segments.finished[0][0] <= int(names[-1][:8]) if node.wal.segments.finished else True:
-        node.write(10, keys=5)
     killed(node)
+    names = [file.name for file in segment_files(node.path).values()]
     copy_files(node.path, copy, [*names, "format", "lock", *["extent"] * (extent == "newer")])
     assert (node_directory.inspect(copy).problem, node_directory.is_copy(copy)) == ("", True)
     assert command(recover, copy, "--yes")[0] == 0
     assert not node_directory.is_copy(copy)
-    for table, earlier in zip(replayed(copy), before, strict=True):
-        assert table.keys() == earlier.keys()
-        assert all(table[key][7::-1] >= entry[7::-1] for key, entry in earlier.items())  # versions
+    assert replayed(copy) == node.entries()
     assert node_directory.inspect(copy).problem == ""
 
 
@@ -186,13 +182,11 @@ def test_copy_into_a_copy_of_an_earlier_wal_uses_the_later_wal(start, tmp_path) 
     assert node_directory.inspect(copy).set_aside == (copy / "damaged1",)
 
 
-def test_retired_segments_are_deleted_when_space_is_short(start, monkeypatch) -> None:
+def test_retired_segments_are_deleted(start) -> None:
     node = start()
     node.write(200, keys=5)
     # Compaction waits for a prefetch thread, and advances only in steps.
     eventually(lambda: not node.step() and 1 not in dict(node.wal.segments.finished), "the first segment is retired")
-    assert (node.path / "00000001.wal").exists()
-    monkeypatch.setattr(node.wal, "free_bytes", lambda: LEAVE_FREE.copies_bytes)
     eventually(lambda: not (node.path / "00000001.wal").exists(), "it is deleted")
 
 

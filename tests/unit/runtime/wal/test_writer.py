@@ -20,7 +20,7 @@ from zkv.core.node.node import Node
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.wire import Malformed
 from zkv.errors import UsageError
-from zkv.runtime.wal import compaction, directory_lock, retired_segments, writer
+from zkv.runtime.wal import compaction, directory_lock, writer
 from zkv.runtime.wal.compaction import Compactor
 from zkv.runtime.wal.maintenance import Maintenance
 from zkv.runtime.wal.segments import WalDamaged
@@ -257,7 +257,6 @@ def test_compaction_bounds_wal_size_and_keeps_all_entries(tmp_path: Path, monkey
     """Keys are overwritten and deleted repeatedly, and then recovered."""
     monkeypatch.setattr(writer, "SEGMENT_BYTES", 20_000)
     monkeypatch.setattr(writer, "SYNC_S", 0.01)
-    monkeypatch.setattr(retired_segments, "RETIRED_S", 0.0)
     bench = Bench(s="P", t="P")
     node = bench.node("P")
     enable_wal(node)
