@@ -91,7 +91,7 @@ def gateway_flags(given: dict[str, Any]) -> list[str]:
         print(NO_GATEWAY, file=sys.stderr)
         return ["--no-gateway"]
     flags = ["--gateway-port=6379", f"--gateway-hold={hold or 'always'}"]
-    if namespace:
+    if namespace and given["gateway_namespace"] is None:
         flags.append(f"--gateway-namespace={namespace}")
     return flags
 

@@ -495,7 +495,9 @@ def test_backup_pod_can_load_a_backup_that_needs_temporary_space(kubelet: Kubele
         kubelet.start("zkv-backup-0")
         backup = until(lambda: next(kubelet.home.glob("zkv/*.zkv"), None), "a backup is written")
         kv.hash("large").clear()
-        assert kubelet.execute("zkv-backup-0", {"exec": {"command": ["zkv", "admin", "load", str(backup)]}}) == 0
+        assert (
+            kubelet.execute("zkv-backup-0", {"exec": {"command": ["zkv", "admin", "load", "--yes", str(backup)]}}) == 0
+        )
         assert len(kv.hash("large")) == len(fields)
 
 
