@@ -66,6 +66,10 @@ def test_copy_of_running_cluster_needs_restore_and_leaves_original_alone(launch,
     refused = launch("b", "start")
     assert (refused.returncode, "--restore" in refused.stderr) == (2, True)
     assert files_in(tmp_path / "b/data") == copied
+    refused = launch("b", "start", "--restore")
+    assert (refused.returncode, "zkv admin recover" in refused.stderr) == (2, True)
+    assert files_in(tmp_path / "b/data") == copied
+    succeed("admin", "recover", "--yes", str(tmp_path / "b"))
     assert launch("b", "start", "--restore").returncode == 0
     with client(launch, "b") as kv:
         assert kv.mget(list(DATA)) == list(DATA.values())

@@ -56,8 +56,9 @@ def verify(path: Path, json_: bool) -> None:
 PATH is a run directory, a cluster's data directory or the directory of one node. Its nodes must be stopped.
 
 A copied directory is adopted: its nodes replace the originals, which must not run again. A WAL with gaps is marked
-so that its node replays past them. Such a node serves a shard only if no node has a complete replica; keys may
-then be missing or have older values, and deleted keys may reappear. No WAL segment is deleted.
+so that its node replays past them. Its shards are taken from other nodes if those have complete replicas. Otherwise
+they are served only after `zkv admin adopt-shards --all-lost`; keys may then be missing or have older values, and
+deleted keys may reappear. No WAL segment is deleted.
 
 The command asks before it accepts a copy that is damaged, or was taken from a running or crashed node. Such a copy
 may lack writes, and may hold only parts of transactions.
@@ -115,7 +116,7 @@ def recover(path: Path, yes: bool, json_: bool) -> None:
         echo(as_json(result | {"actions": actions, "usable": is_usable}))
     else:
         heading = [] if actions else ["Nothing was changed."]
-        echo("\n".join(heading + _describe(result)))
+        echo("\n".join(heading + _describe(result | {"actions": actions})))
     if not is_usable:
         raise click.exceptions.Exit(EXIT_FAULTS)
 
@@ -254,6 +255,8 @@ def _describe(result: dict[str, Any]) -> list[str]:
     lines += [f"Fault: {fault}" for fault in result["faults"]]
     if result.get("missing_shards") and any(node["keys"] or node["stale_keys"] for node in result["nodes"]):
         lines.append("If nodes have older copies of them, start the cluster and follow `zkv status`.")
+    elif result.get("incomplete_shards") and "actions" in result:
+        lines.append("To serve them as they are, start the cluster and run `zkv admin adopt-shards --all-lost`.")
     if result.get("complete") or (result["kind"] == "dump" and result["ok"]):
         lines.append(f"Every shard has a complete replica: {counted(result['keys'], 'key')}.")
     elif result["ok"]:

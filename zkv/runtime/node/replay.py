@@ -85,7 +85,7 @@ def replay_wal(
             *(wal.path, WITHOUT_DATA, len(core.wal.recovered.inherited)),
         )
     if wal.is_incomplete and core.wal.recovered.shards:
-        lifecycle.warning("%s: it is used only for shards of which no node has a complete copy", INCOMPLETE_DATA)
+        lifecycle.warning("%s: it is served only if you adopt it, as `zkv status` explains", INCOMPLETE_DATA)
     core.wal.check_held_segments(segment_files(wal.path))
     wal.retired.held = core.wal.held_segments()
     wal.begin(core.wal.segment_header())

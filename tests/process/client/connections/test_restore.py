@@ -181,6 +181,7 @@ def test_waiting_followers_outlast_a_restore_and_a_blocking_pop_loses_no_item(st
 
 
 def test_connections_of_a_gateway_keep_nothing_of_the_undone_history(start, port, tmp_path):
+    start = partial(start, secure=False)  # the gateway starts first, and its clients give no password
     with gateway_in_thread(f"tcp://127.0.0.1:{port}") as gateway:
         connect = partial(RawClient, gateway.port)
         with connect() as client, connect() as watcher, connect() as subscriber:
@@ -208,6 +209,7 @@ def test_connections_of_a_gateway_keep_nothing_of_the_undone_history(start, port
 def test_blocked_commands_of_a_gateway_outlast_a_restart_and_a_restore(start, port, tmp_path, monkeypatch):
     """After the restart, pushes serve the commands. After the restore, the items of the backup do."""
     monkeypatch.setattr(limits, "DEADLINE_S", 20.0)
+    start = partial(start, secure=False)  # the gateway starts first, and its clients give no password
     pops = {"blpop a 0": [b"a", b"x"], "blmove b moved left left 0": b"x", "bzpopmin z 0": [b"z", b"x", b"1"]}
     pushes = [["rpush", "a", "x"], ["rpush", "b", "x"], ["zadd", "z", 1, "x"]]
 
