@@ -315,8 +315,6 @@ class Supervisor(ABC):
             self.nodes.on_ready(child)
 
     def _on_served(self, status: dict[str, Any]) -> None:
-        if "doubt" in status:
-            self._warnings[MANAGER] = status["doubt"]
         self._min_in_sync = status.get("min_in_sync", 1)
         self._warn_of_disks(status)
         logger.info("every shard is served")

@@ -138,7 +138,7 @@ def test_services_and_workers_need_no_home_and_no_temporary_directory(pod):
     pod.variables["HOME"] = "/"
     with pod.cluster("--shards=4", "--web", "--gateway-port=0", "--backup-dir=/mnt/backups") as output:
         assert "~" not in output
-        with redis.Redis.from_url(re.search(r"redis://\S+", output)[0], socket_timeout=WAIT_S) as gateway:
+        with redis.Redis.from_url(pod.zkv("env", "--gateway").strip(), socket_timeout=WAIT_S) as gateway:
             assert gateway.eval("return 7", 0) == 7
         with urllib.request.urlopen(re.search(r"http://\S+/", output)[0] + "metrics", timeout=2 * WAIT_S) as page:
             assert page.status == 200
@@ -177,7 +177,8 @@ def test_start_without_a_usable_home_names_the_option(pod, home):
 
 @pytest.mark.parametrize("option", ["--run-dir", "--data-dir", "--backup-dir"])
 def test_tilde_without_a_home_is_refused(pod, option):
-    status, output = pod.python("-m", "zkv", "start", "--detach", *SMALL, "--run-dir=/mnt/run", f"{option}=~/zkv")
+    pod.variables["ZKV_RUN_DIR"] = "/mnt/run"
+    status, output = pod.python("-m", "zkv", "start", "--detach", *SMALL, f"{option}=~/zkv")
     assert (status, "no home directory" in output) == (2, True), output
 
 
