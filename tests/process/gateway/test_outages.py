@@ -119,7 +119,7 @@ def test_commands_outlast_a_restart_and_take_effect_once(tmp_path, start_gateway
     (port,) = free_ports(1)
 
     def start_cluster():
-        return LocalCluster(1, shards=4, port=port, data_dir=tmp_path / "data", dead_ms=STEADY["dead_ms"])
+        return LocalCluster(1, shards=4, port=port, data_dir=tmp_path / "data", secure=False, dead_ms=STEADY["dead_ms"])
 
     with start_cluster() as first:
         gateway, connect = start_gateway(first.manager)

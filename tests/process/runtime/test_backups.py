@@ -235,6 +235,6 @@ def test_start_warning_that_is_an_error_stops_the_cluster(tmp_path) -> None:
     corrupt(tmp_path / "server1", b"key17")
     assert command(recover, tmp_path)[0] == 0
     with pytest.raises(RuntimeWarning) as raised:  # its traceback keeps the cluster from being collected
-        LocalCluster(data_dir=tmp_path)
+        LocalCluster(data_dir=tmp_path, allow_lost_shards=True)
     node_directory.check_unused(tmp_path / "server1")
     assert raised.traceback
