@@ -97,7 +97,7 @@ class Dumper(Worker):
     # --- Dumping ------------------------------------------------------------------------------------------------------
 
     def _command(self, verb: str, file: Path, manager: str) -> list[str]:
-        return python_command("zkv.cli.admin", verb, str(file), "--manager", manager, "--timeout", "10")
+        return python_command("zkv.cli.admin", verb, str(file), "--yes", "--manager", manager, "--timeout", "10")
 
     def _check_killed_dump(self, file: Path) -> None:
         """Kill a dump while it is being written, and check that it leaves no file."""
