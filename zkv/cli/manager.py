@@ -12,7 +12,7 @@ from zkv import __version__
 from zkv._release import FOR_MANAGERS, import_now
 from zkv._startup import quick_imports
 from zkv.cli.common.options import CONTEXT, select_settings, setting_options, was_given
-from zkv.cli.common.required_secret import require_secret
+from zkv.cli.common.required_secret import with_secret
 from zkv.cli.common.server_command import ServerCommand, keep_files_private
 from zkv.cli.common.unused_settings import log_unused_settings
 from zkv.core.settings import ClusterSettings, ManagerConfig
@@ -22,15 +22,14 @@ BRIEF = """\
 Run the manager, which assigns shards to nodes. To start a complete cluster
 with one command, use `zkv start`.
 
-  zkv admin secret new cluster.secret
-  zkv manager --state-dir state --secret cluster.secret --nodes 5
+  zkv manager --state-dir state --nodes 5 --replicas 3
 
 Common options:
   --state-dir DIR      Directory for the manager's state.
   --state URL          State shared with standbys: etcd://HOST:PORT/NAME.
   --in-memory          Keep the state in memory only.
   --bind ENDPOINT      Where to listen.  [default: tcp://127.0.0.1:5550]
-  --secret FILE        The cluster's secret; needed unless --insecure.
+  --secret FILE        The cluster's secret; needed beyond loopback.
   --nodes N            Nodes that must join before the cluster forms.
   --replicas K         Replicas of each key.
   --memory-limit SIZE  Memory for the entries of each node, such as 512MiB.
@@ -40,7 +39,7 @@ Common options:
 EPILOG = """\
 Examples:
 
-  zkv manager --state-dir state --secret cluster.secret --nodes 5 --replicas 3
+  zkv manager --state-dir state --nodes 5 --replicas 3
       Run a manager with durable state on tcp://127.0.0.1:5550, for five nodes and three replicas.
   zkv manager --state-dir state --bind tcp://0.0.0.0:5550 --secret cluster.secret
       Listen on all addresses, for nodes and clients on other machines.
@@ -51,8 +50,8 @@ Examples:
   zkv manager --in-memory --nodes 1 --replicas 1 --bind tcp://127.0.0.1:0
       Run a temporary manager on a free port, which the log shows.
 
-A manager that stores its state, or listens beyond loopback, needs a secret or --insecure. Create the secret with
-`zkv admin secret new cluster.secret`.
+A new cluster on loopback gets the secret of your account, which your nodes and clients find by themselves. A manager
+that uses --state, or listens beyond loopback, needs --secret or --insecure. `zkv admin secret new` creates a secret.
 
 When restarted with the same --state-dir, the manager resumes the stored cluster with its stored settings, and warns
 about each given setting that differs. To start a complete local cluster with one command, use
@@ -86,7 +85,7 @@ def main(**options: Any) -> None:
         amends_changes_only=options["amend"] and ctx.get_parameter_source("amend") is ParameterSource.ENVIRONMENT,
     )
     if not config.in_memory:
-        require_secret(config)
+        config = with_secret(config, config.state_dir)
     _check_etcd_password(config)
 
     with quick_imports():

@@ -20,7 +20,7 @@ from zkv.cli.common.options import (
     setting_options,
 )
 from zkv.cli.common.output import echo
-from zkv.cli.common.required_secret import require_secret
+from zkv.cli.common.required_secret import with_secret
 from zkv.cli.common.server_command import ServerCommand, keep_files_private
 from zkv.cli.common.unused_settings import log_unused_settings
 from zkv.core.settings import NodeConfig
@@ -31,14 +31,14 @@ from zkv.runtime.client.discovery import local_secret
 BRIEF = """\
 Run one storage node, which joins the cluster of a manager.
 
-  zkv node --name server1 --data-dir data1 --secret cluster.secret
+  zkv node --name server1 --data-dir data1
 
 Common options:
   --name NAME           Name of the node, unique in the cluster.  [required]
   --manager ENDPOINT    The manager, as HOST:PORT.  [default: the local one]
   --data-dir DIR        Store the data here.
   --in-memory           Keep the data in memory only; an exit loses it.
-  --secret FILE         The cluster's secret; needed unless --insecure.
+  --secret FILE         The cluster's secret; needed beyond loopback.
   --bind ENDPOINT       Where to listen.  [default: a free port]
   --advertise ENDPOINT  Where others connect, if that differs from --bind.
   --zone ZONE           Failure domain of the node, such as a rack.
@@ -48,7 +48,7 @@ Common options:
 EPILOG = """\
 Examples:
 
-  zkv node --name server1 --data-dir data1 --secret cluster.secret
+  zkv node --name server1 --data-dir data1
       Join the manager at tcp://127.0.0.1:5550, and listen on a free port.
   zkv node --name server2 --data-dir data2 --manager tcp://10.0.0.1:5550 --secret cluster.secret --zone rack2
       Join from another machine, and listen on the address from which it reaches the manager. The replicas of a
@@ -60,8 +60,8 @@ Examples:
       Keep nothing on disk, and override the cluster's memory limit for this node.
 
 With --data-dir, a node writes a write-ahead log (WAL), from which it recovers the data at its next start. With
---in-memory, it starts empty each time, as a new member. A node that has a data directory, or listens beyond loopback,
-needs the cluster's secret or --insecure. It finds the secret of a manager that you already run on this machine.
+--in-memory, it starts empty each time, as a new member. Without --secret or --insecure, a node uses the secret of a
+manager that you already run on this machine. If there is none, a new data directory gets the secret of your account.
 
 Exit status: 0 after SIGTERM, SIGINT or a drain; 2 if a setting is invalid or the port is in use; 3 if the manager
 refuses the node, for example because its name is in use; 77 if the secret is missing or wrong.
@@ -94,6 +94,8 @@ def main(**options: Any) -> None:
         options["secret"] = os.path.expanduser(location.secret or local_secret(location.managers)) or None
     config = NodeConfig(**select_settings(NodeConfig, options))
     _check_storage(config, in_memory=options["in_memory"])
+    if config.data_dir:
+        config = with_secret(config, config.data_dir)
 
     with quick_imports():
         from zkv.runtime.node.server import run  # imported late: --help and usage errors need not load ZeroMQ
@@ -106,12 +108,10 @@ def main(**options: Any) -> None:
 
 
 def _check_storage(config: NodeConfig, *, in_memory: bool) -> None:
-    """Raise SettingError unless the user has chosen one place for the data, and has a secret for stored data."""
+    """Raise SettingError unless the user has chosen one place for the data."""
     if config.data_dir and in_memory:
         raise SettingError(f"data_dir ({config.data_dir}) cannot be combined with in_memory: give only one of them")
-    if config.data_dir:
-        require_secret(config)
-    elif not in_memory:
+    if not config.data_dir and not in_memory:
         raise SettingError(
             "the node has no place for its data: give --data-dir DIR, or --in-memory for data that an exit may lose"
         )

@@ -15,6 +15,9 @@ def started(monkeypatch, tmp_path):
     """The settings of the servers that would have started."""
     configs = []
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "used").mkdir()
+    (tmp_path / "used" / "lock").touch()
     monkeypatch.setattr("zkv.runtime.node.server.run", configs.append)
     monkeypatch.setattr("zkv.runtime.manager.server.run", configs.append)
     monkeypatch.setattr("zkv.runtime.logs.process.start_logging", lambda options: None)
@@ -27,8 +30,9 @@ def started(monkeypatch, tmp_path):
         (node, NODE, "--data-dir DIR, or --in-memory"),
         (node, (*NODE, "--data-dir="), "--data-dir DIR, or --in-memory"),
         (node, (*NODE, "--data-dir=data", "--in-memory", "--insecure"), "only one of them"),
-        (node, (*NODE, "--data-dir=data"), "zkv admin secret new"),
-        (manager, ("--state-dir=state",), "zkv admin secret new"),
+        (node, (*NODE, "--data-dir=used"), "zkv admin secret new"),
+        (manager, ("--state-dir=state", "--bind=tcp://0.0.0.0:0"), "--secret"),
+        (manager, ("--state-dir=used",), "zkv admin secret new"),
         (manager, ("--state=etcd://127.0.0.1:1/shop",), "zkv admin secret new"),
     ],
 )
@@ -53,6 +57,19 @@ def test_server_refuses_an_unsafe_start_and_names_the_way_forward(started, serve
 def test_server_starts_once_the_user_has_chosen(started, server, flags, variables):
     result = CliRunner(env=variables).invoke(server.main, flags)
     assert (result.exit_code, len(started)) == (0, 1), result.stderr
+
+
+def test_new_servers_on_loopback_share_the_secret_of_the_account_and_keep_it(started, tmp_path):
+    secret = tmp_path / ".local/share/zkv/secret"
+    contents = set()
+    for _ in range(2):
+        assert CliRunner().invoke(node.main, (*NODE, "--data-dir=data")).exit_code == 0
+        assert CliRunner().invoke(manager.main, ["--state-dir=manager"]).exit_code == 0
+        contents.add(secret.read_text())
+        for name in ("data", "manager"):
+            (tmp_path / name / "lock").touch()
+    assert [config.secret for config in started] == [str(secret)] * 4
+    assert (len(contents), secret.stat().st_mode & 0o777) == (1, 0o600)
 
 
 def test_manager_refuses_to_send_the_password_of_etcd_in_clear_text(started):

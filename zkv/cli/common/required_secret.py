@@ -1,17 +1,58 @@
-"""The rule that a node or manager that keeps data needs a secret."""
+"""The rule that a server which keeps data has a secret."""
 
 from __future__ import annotations
 
-from zkv.core.settings import SECRET_ENV, ManagerConfig, NodeConfig
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final, TypeVar
+
+from zkv.core.settings import SECRET_ENV, ManagerConfig, NodeConfig, is_loopback, managers_in
 from zkv.errors import SettingError
+from zkv.runtime.files.atomic import write_atomically
+from zkv.runtime.files.directories import make_directory
+from zkv.runtime.files.local_managers import private_directory
+
+C = TypeVar("C", NodeConfig, ManagerConfig)
+
+_MARKER: Final = "default-secret"
+"""The empty file in the directory of a server that has used the account's secret."""
 
 
-def require_secret(config: NodeConfig | ManagerConfig) -> None:
-    """Raise SettingError if a server that keeps data has neither a secret nor the permission to run without one."""
+def with_secret(config: C, directory: str | None) -> C:
+    """Return the settings of a server that keeps data in `directory`, or in etcd if that is None.
+
+    A new cluster on loopback gets the account's secret. A server with other data does not, because its running peers
+    would refuse it. Raises SettingError if the server then has neither a secret nor the permission to go without.
+    """
+    managers = [config.bind] if isinstance(config, ManagerConfig) else managers_in(config.manager)
+    is_local = all(map(is_loopback, managers))
+    if directory and is_local and not config.insecure and (home := private_directory()):
+        default = str(home / "secret")
+        # A node has already found this secret if its manager is running.
+        if config.secret == default or (not config.secret and _may_use_default(Path(directory))):
+            _prepare(default, Path(directory))
+            return replace(config, secret=default)
     if config.secret or config.insecure:
-        return
+        return config
     raise SettingError(
         "refusing to keep data without a secret, because every account on this machine could read and change it: "
         "create one with `zkv admin secret new cluster.secret` and give all managers and nodes --secret cluster.secret "
-        f"({SECRET_ENV}), or pass --insecure (ZKV_INSECURE=1)"
+        f"(or set {SECRET_ENV}). To run without one, as a cluster does that is already running so, pass --insecure"
     )
+
+
+def _may_use_default(directory: Path) -> bool:
+    names = {path.name for path in directory.glob("*")}
+    return _MARKER in names or names <= {"lost+found"}
+
+
+def _prepare(secret: str, directory: Path) -> None:
+    """Create the account's secret if there is none, and record that `directory` is used with it."""
+    from zkv.runtime.transport.secret import Secret, write_secrets  # imported late, because it loads ZeroMQ
+
+    with suppress(SettingError):  # it exists, or the server will report that it cannot read it
+        write_secrets(secret, [Secret.new()], replace=False)
+    with suppress(OSError):  # the marker exists, or the server will report what is wrong with the directory
+        make_directory(directory)
+        write_atomically(directory / _MARKER, "", replace=False)

@@ -36,16 +36,27 @@ class _Record(NamedTuple):
         return self.start_time is not None and start_time_of(self.pid) == self.start_time
 
 
-def record_manager(endpoint: str, secret: str, pid: int) -> Path | None:
-    """Record the secret of the manager with this pid. Return the file, or None if there is none."""
+def private_directory() -> Path | None:
+    """Create and return the directory of the records, or None if the account has no usable home."""
     directory = Path(os.path.expanduser(_DIRECTORY))
-    machine = socket.gethostname()
-    file = directory / f"{split_endpoint(endpoint)[1]}-{machine}-{pid}.json"
     try:
         # Under sudo, the home may be that of another account, which could not use a directory made here.
         if not directory.is_absolute() or os.stat(os.path.expanduser("~")).st_uid != os.geteuid():
             return None
         directory.mkdir(0o700, parents=True, exist_ok=True)
+    except OSError:
+        return None
+    return directory
+
+
+def record_manager(endpoint: str, secret: str, pid: int) -> Path | None:
+    """Record the secret of the manager with this pid. Return the file, or None if there is none."""
+    directory = private_directory()
+    if directory is None:
+        return None
+    machine = socket.gethostname()
+    file = directory / f"{split_endpoint(endpoint)[1]}-{machine}-{pid}.json"
+    try:
         for stale, record in _records("*"):
             if record.machine == machine and not record.is_running:
                 stale.unlink(missing_ok=True)
