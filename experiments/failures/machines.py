@@ -36,7 +36,8 @@ def main(engines: tuple[str, ...]) -> None:
         with Site(DAEMONS[on], HOSTS) as site:
             (site.home / "hosts").write_text("\n".join(HOSTS))
             trial, began_s = Trial(site), time.monotonic()
-            site.run(f"zkv-launch start --detach --on {'ssh:hosts' if on == 'ssh' else 'slurm --nodes 3'}")
+            place = "ssh:hosts" if on == "ssh" else "slurm --nodes 3 --durability none"
+            site.run(f"zkv-launch start --detach --on {place}")
             trial.figures = {"health": trial.health()["health"], "start_s": round(time.monotonic() - began_s, 1)}
             (inject_ssh_faults if on == "ssh" else inject_slurm_faults)(trial)
             site.run("zkv-launch stop")

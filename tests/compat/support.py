@@ -24,10 +24,18 @@ def versions_with(name):
 
 
 def copy_of(version, name, directory):
-    """Copy a fixture directory, because opening it changes it. Git does not keep the permissions of secrets."""
+    """Copy a fixture directory, because opening it changes it. Git does not keep the permissions of secrets.
+
+    The directories of nodes that did not record a clean stop are accepted, as `zkv admin recover --yes` does.
+    """
+    from zkv.runtime.wal import node_directory  # earlier releases import this module too
+
     copy = shutil.copytree(FIXTURES / version / name, directory / Path(name).name)
     for secret in copy.rglob("secret"):
         secret.chmod(0o600)
+    for extent in list(copy.rglob("extent")):
+        if node_directory.doubt_about_copy(extent.parent):
+            node_directory.recover(extent.parent)
     for plan in copy.rglob("plan.json"):  # as if the release had written it here
         set_origin(plan, os.path.realpath(plan.parent), plan.parent.stat().st_ino, socket.gethostname())
         if plan.parent.name == "disk":
