@@ -3,6 +3,7 @@
 Modules:
     server            the event loop: receive frames, step the core, append to the WAL, send frames
     replay            replays the WAL at the start
+    background_log    writes the log in another thread
     unused_settings   warns about cluster settings that have no effect on this node
     users_file        stores the table of users in the data directory
     bind_address      chooses the address to listen on and the one to advertise
