@@ -565,6 +565,7 @@ class SimRun:
             if sim.clock.now_ms >= until_ms:
                 return False
             self._declare_dead()
+            self._adopt_copies()
             sim.run(sim.clock.now_ms + WAIT_POLL_MS)
         return True
 
@@ -576,7 +577,7 @@ class SimRun:
             return
         members = manager.core.roster.members.values()
         if manager.core.recovery.is_stuck:
-            awaited = [member.boot for member in members if member.state != DEAD]
+            awaited = manager.core.recovery.unheard or [member.boot for member in members if member.state != DEAD]
         elif self._has_lost_time():
             awaited = [member.boot for member in members if member.state == DOWN]
         else:
@@ -584,6 +585,20 @@ class SimRun:
         gone = [boot for boot in awaited if self._may_declare_dead(boot)]
         if gone:
             sim.send_admin("declare-dead", boots=gone)
+
+    def _adopt_copies(self) -> None:
+        """Act as the operator: once all nodes run, adopt the shards whose last replicas could not log (SAFETY 70)."""
+        sim = self.sim
+        if not sim.has_drives or self.in_fault_phase or not sim.manager.alive:
+            return
+        state = sim.manager.core.state
+        shards = [
+            number
+            for number in state.losses.lost.since_ms
+            if not any(state.roster.members[boot].disk for boot in state.map.shards[number].replicas)
+        ]
+        if shards and all(node.alive and node.boot in state.liveness.fresh for node in sim.nodes.values()):
+            sim.send_admin("adopt", shards=shards)
 
     def _has_lost_time(self) -> bool:
         """Return whether the manager must wait for its silent members, which alone may know the time (SAFETY 28)."""

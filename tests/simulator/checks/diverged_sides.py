@@ -53,7 +53,7 @@ def _start_side(sim: SimCluster, names: Collection[str], stored: StoredState | N
         if side.manager.core.recovery.is_stuck or status["awaited"]:
             members = side.manager.core.roster.members.values()
             gone = [member.boot for member in members if member.state != DEAD and not side.by_boot[member.boot].alive]
-            side.send_admin("declare-dead", boots=gone)
+            side.send_admin("declare-dead", boots=gone + side.manager.core.recovery.unheard)
         if status["lost_shards"]:
             side.send_admin("adopt" if status.get("stale_copies") else "reset")
     raise Violation("unavailable", f"the side of {sorted(names)} does not recover from diverged maps: {status}")
