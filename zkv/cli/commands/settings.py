@@ -33,7 +33,7 @@ def _live_options(command: Any) -> Any:
     return command
 
 
-def _type_of(setting: Setting) -> click.ParamType:
+def _type_of(setting: Setting) -> click.ParamType[Any]:
     if setting.choices:
         return click.Choice(setting.choices)
     return Size() if setting.unit == "bytes" else click.INT
