@@ -80,7 +80,7 @@ def test_list_and_counts_show_each_state_and_namespace(queue, kv, shop):
     assert queue.counts("counts", "mail") == {(None, "mail"): [1, 1, 1, 1]}
     only_shop = {("shop", "mail"): [0, 1, 0, 0]}
     assert queue.counts("--namespace", "shop") == queue.counts("--namespace", "shop", "counts", "mail") == only_shop
-    assert queue.counts("--namespace", "other", "list", "--namespace", "shop") == only_shop
+    queue("--namespace", "other", "list", "--namespace", "shop", status=2)
     check_wording(queue("--namespace", "shop").stdout)
 
 

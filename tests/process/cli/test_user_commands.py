@@ -129,14 +129,14 @@ def test_failed_add_keeps_the_file_only_if_the_user_may_exist(cluster, monkeypat
 READING = ("get a", "mget a b", "keys", "scan", "count", "range events", "hash list cart", "stream read log", "export")
 READING += ("wait a", "queue list", "queue jobs mail")
 WRITING = ("put a 1", "mput b=2 c=3", "incr n", "put --tuple '[\"events\", 1]' x", "hash put cart lamp 1")
-WRITING += ("stream add log a", "queue put mail hello", "import keys.jsonl", "flush c --yes")
+WRITING += ("stream add log a", "queue put mail hello", "import keys.jsonl --yes", "flush c --yes")
 
 
 def test_commands_work_with_the_right_and_name_user_and_namespace_without(cluster):
     Path("keys.jsonl").write_text('{"key": "imported", "value": 1}\n')
     execute(cluster, "admin user add writer --write orders --output writer.secret")
     execute(cluster, "admin user add reader --read orders --output reader.secret")
-    dumping = ("admin dump orders.zkv", "admin load orders.zkv --yes")
+    dumping = ("admin dump orders.zkv --yes", "admin load orders.zkv --yes")
     lines = [*(f"client {line}" for line in WRITING + READING), *dumping]
     for line in lines:
         done = attempt(cluster, f"{line} --namespace orders --secret reader.secret")
@@ -153,7 +153,7 @@ def test_commands_work_with_the_right_and_name_user_and_namespace_without(cluste
     for line in lines:
         done = attempt(cluster, f"{line} --namespace orders --secret reader.secret")
         assert (done.returncode, "user reader" in done.stderr, "'orders'" in done.stderr) == (77, True, True), line
-    for line in ("admin load orders.zkv --yes", "client import named.jsonl"):  # these name the namespace themselves
+    for line in ("admin load orders.zkv --yes", "client import named.jsonl --yes"):  # these name the namespace themselves
         execute(cluster, f"{line} --secret writer.secret")
     assert "writer" not in execute(cluster, "admin status --json")["denied"]
     execute(cluster, "client queue put hidden job --namespace private")

@@ -96,7 +96,7 @@ def test_all_common_client_options_may_precede_the_command():
     [
         "get a --manager 127.0.0.1:1 --namespace get --timeout 2 --json",
         "--manager 127.0.0.1:1 --namespace get --timeout=2 --json get a",
-        "--json --namespace other --timeout 2 get --namespace get a --manager 127.0.0.1:1",
+        "--json --timeout 9 get --namespace get --timeout 2 a --manager 127.0.0.1:1",
         "--json --manager 127.0.0.1:1 client get a --namespace get --timeout 2",
     ],
 )

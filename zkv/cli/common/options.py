@@ -452,17 +452,13 @@ def confirm_loss(action: str, *, yes: bool, json_: bool = False) -> None:
 
 
 def confirm_or_exit(question: str, *, yes: bool) -> None:
-    """Ask for confirmation, and exit if the user declines. Do not ask if `yes` is set or stdin is not a terminal."""
+    """Ask for confirmation, and exit if the user declines. Do not ask if `yes` is set or stdin is not a terminal.
+
+    This is only for a loss that the user has already chosen, as with `--durability none`. Others need `confirm_loss`.
+    """
     if not yes and sys.stdin.isatty() and not click.confirm(escape_controls(question)):
         echo("Cancelled; nothing was changed.")
         raise click.exceptions.Exit(EXIT_INTERRUPTED)
-
-
-def confirm_or_refuse(warning: str, *, yes: bool, json_: bool) -> None:
-    """Ask before a setting has the effect in `warning`. Raises UsageError if nobody can be asked."""
-    if not yes and (json_ or not sys.stdin.isatty()):
-        raise UsageError(f"{warning}: pass --yes to set it anyway")
-    confirm_or_exit(f"{warning}. Set it anyway?", yes=yes)
 
 
 def describe_key_count(manager: str, secret: str | None = None) -> str:

@@ -34,10 +34,10 @@ STDIO: Final = "-"
   zkv export --prefix user: | jq .value          write to standard output
   zkv export --namespace shop | zkv import - --namespace staging
 
-The export shows all keys at one moment, and needs temporary disk space in TMPDIR. A large collection takes several
-lines. If FILE exists, the command asks for confirmation, or needs --yes if it cannot ask. FILE is replaced only when
-the export is complete, and has mode 0600.
-With the secret of a user, only one namespace is exported; by default, these are the keys without a namespace.
+The export shows all keys at one moment, and needs temporary disk space in TMPDIR. A large collection takes
+several lines. If FILE exists, the command asks for confirmation, or needs --yes if it cannot ask. FILE is
+replaced only when the export is complete, and has mode 0600. With the secret of a user, only one namespace is
+exported; by default, these are the keys without a namespace.
 """)
 @click.argument("file", default=STDIO, type=UserPath(allow_dash=True))
 @click.option(
@@ -107,11 +107,11 @@ def _delimiter(_: click.Context, __: click.Parameter, value: str | None) -> str 
   zkv import products.csv --key-column sku --as-dict --key-prefix product:
   zkv import redis://localhost:6379/0            copy a Redis database; needs zkv[redis]
 
-The whole source is checked before the first write, which needs temporary disk space in TMPDIR. Before it overwrites
-keys, the command asks for confirmation, or needs --yes if it cannot ask. Entries that have expired are skipped. An
-import that stops early reports how many keys it wrote, and can be repeated. From Redis, the command copies strings,
-hashes, lists, sets, sorted sets, and streams with their consumer groups. A Redis password can be given in the URL or
-in REDISCLI_AUTH.
+The whole source is checked before the first write, which needs temporary disk space in TMPDIR. Before it
+overwrites keys, the command asks for confirmation, or needs --yes if it cannot ask. Entries that have expired are
+skipped. An import that stops early reports how many keys it wrote, and can be repeated. From Redis, the command
+copies strings, hashes, lists, sets, sorted sets, and streams with their consumer groups. A Redis password can be
+given in the URL or in REDISCLI_AUTH.
 
 The exit status is 5 if keys of Redis cannot be copied, even in a dry run, or if imported keys have been evicted.
 """)
