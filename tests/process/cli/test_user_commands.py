@@ -153,7 +153,7 @@ def test_commands_work_with_the_right_and_name_user_and_namespace_without(cluste
     for line in lines:
         done = attempt(cluster, f"{line} --namespace orders --secret reader.secret")
         assert (done.returncode, "user reader" in done.stderr, "'orders'" in done.stderr) == (77, True, True), line
-    for line in ("admin load orders.zkv --yes", "client import named.jsonl --yes"):  # these name the namespace themselves
+    for line in ("admin load orders.zkv --yes", "client import named.jsonl --yes"):  # the files name the namespace
         execute(cluster, f"{line} --secret writer.secret")
     assert "writer" not in execute(cluster, "admin status --json")["denied"]
     execute(cluster, "client queue put hidden job --namespace private")
