@@ -72,11 +72,6 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "Nodes hold data that the manager's map does not account for. See zkv status."}
-      - alert: ZkvDataMayBeOld
-        expr: zkv_problem{kind="old_data"} == 1 or ignoring (alertname) zkv:held{alertname="ZkvDataMayBeOld"}
-        for: 0s
-        labels: {severity: warning}
-        annotations: {summary: "A recovery may have lost writes. Check your data, and then restart the manager."}
       - alert: ZkvTimeDiffersFromDate
         expr: zkv_problem{kind="time_offset"} == 1 or ignoring (alertname) zkv:held{alertname="ZkvTimeDiffersFromDate"}
         for: 5m

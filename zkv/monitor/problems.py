@@ -28,7 +28,6 @@ def problems(status: Mapping[str, Any]) -> dict[str, bool]:
         "diverged": diverged,
         "foreign_nodes": bool(status["visitors"]),
         "time_offset": is_notable(status["time_offset_s"]),
-        "old_data": bool(status.get("doubt")),
         "placement_file": has_bad_layout,
         "not_spread": is_replicated and has_vital_domain and not status["moving"]["shards"],
         "mixed_versions": len(versions - {None, ""}) > 1,

@@ -169,16 +169,6 @@ def test_alerts_of_a_cluster_that_starts_and_recovers(servers, faults):
     (faults / "slow_replay").unlink()
     alerts.expect()
 
-    servers.kill("a")
-    for file in servers.directory.glob("a/*.wal"):
-        file.write_bytes(file.read_bytes().replace(b"key170", b"KEY170"))
-    succeed("admin", "recover", str(servers.directory / "a"))
-    servers.node("a")
-    alerts.expect("ZkvDataMayBeOld")
-    servers.kill("manager")
-    servers.manager("--state-dir=manager")
-    alerts.expect()
-
     servers.kill("manager", "a")
     servers.manager("--in-memory", "--nodes=1", "--replicas=1", "--founding")
     servers.node("b")

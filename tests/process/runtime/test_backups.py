@@ -204,16 +204,15 @@ def test_verify_on_a_tar_archive_says_to_unpack_it(backup, tmp_path) -> None:
 
 
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
-def test_start_on_a_recovered_only_copy_reports_that_data_may_be_missing(tmp_path) -> None:
+def test_recovered_only_copy_is_served_only_after_an_adoption(tmp_path) -> None:
     with LocalCluster(1, shards=4, data_dir=tmp_path) as cluster, cluster.client() as kv:
         kv.mput(DATA)
     corrupt(tmp_path / "server1", b"key17")
     assert command(recover, tmp_path)[0] == 0
-    with LocalCluster(data_dir=tmp_path) as cluster:
-        doubt = cluster.health()["doubt"]
-        assert cluster.status()["warnings"]["manager"] == doubt
-        for view in ("status", "events"):
-            assert doubt.split(":")[0] in str(succeed("admin", view, "--manager", cluster.manager))
+    with LocalCluster(data_dir=tmp_path, allow_lost_shards=True) as cluster, cluster.client(timeout_s=20) as kv:
+        assert cluster.health()["lost_shards"] == 4
+        succeed("admin", "adopt-shards", "--all-lost", "--yes", "--manager", cluster.manager)
+        kv.put("later", 1)
 
 
 def test_node_that_stops_just_after_a_rewrite_resumes_without_a_warning(tmp_path) -> None:
