@@ -203,7 +203,7 @@ class SimRun:
         counters = 0 if settings.memory_limit_bytes else 2  # an eviction would restart counters and logs
         self.clients: list[ClientProcess] = []
         self.faults = FaultInjector(self.sim, rng, self.clients, rng.choice((0.25, 0.5, 1.2)) * settings.lease_ms)
-        self.slow_disks = SlowDisks(self.sim, lambda: self.in_fault_phase, may_fail=self.sim.has_drives)
+        self.slow_disks = SlowDisks(self.sim, lambda: self.in_fault_phase)
         self.watchers: list[Watcher] = []
         self.values = self.reads = self.scans = 0
         self.in_fault_phase = True
@@ -322,7 +322,8 @@ class SimRun:
         self._check_calls_finished()
         for part in self.parts.values():
             part.check_recovery()
-        if not sim.counters["diverged maps"]:  # otherwise the operator has stopped the cluster
+        # Otherwise the operator has stopped the cluster, or would have to confirm a loss.
+        if not (sim.counters["diverged maps"] or sim.counters["shards lost with their last disk"]):
             self._check_liveness()
         self._check()
         reader = sim.processes.get("reader")
@@ -596,9 +597,22 @@ class SimRun:
             number
             for number in state.losses.lost.since_ms
             if not any(state.roster.members[boot].disk for boot in state.map.shards[number].replicas)
+            and not self.has_lost_last_disk(number)
         ]
         if shards and all(node.alive and node.boot in state.liveness.fresh for node in sim.nodes.values()):
             sim.send_admin("adopt", shards=shards)
+
+    def has_lost_last_disk(self, shard: int) -> bool:
+        """Return whether no replica of a shard has a complete WAL, and a disk of one of them has reported errors.
+
+        Committed writes may then be gone, so only an operator who accepts that can continue (SAFETY 35).
+        """
+        sim = self.sim
+        replicas = [sim.by_boot[boot] for boot in sim.map.shards[shard].replicas]
+        if not any(node.name in self.slow_disks.failed for node in replicas):
+            return False
+        listed = [node for node in replicas if sim.map.members[node.boot].disk]
+        return all(node.drive is not None and node.drive.is_marked for node in listed)
 
     def _has_lost_time(self) -> bool:
         """Return whether the manager must wait for its silent members, which alone may know the time (SAFETY 28)."""

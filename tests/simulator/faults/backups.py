@@ -94,7 +94,9 @@ class Backups:
     def intact(self, boots: Iterable[int]) -> list[int]:
         """Return those of `boots` whose disks have everything that they wrote."""
         drives = {boot: self._sim.by_boot[boot].drive for boot in boots if boot not in self._damaged}
-        return [boot for boot, drive in drives.items() if drive is not None and not drive.is_marked]
+        return [
+            boot for boot, drive in drives.items() if drive is not None and not (drive.is_marked or drive.is_failing)
+        ]
 
 
 __all__ = ["Backups"]

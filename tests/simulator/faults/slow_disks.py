@@ -23,11 +23,14 @@ FAILURE_SHARE: Final = 0.3
 class SlowDisks:
     """The faults of one run's disks, other than a lack of room."""
 
-    def __init__(self, sim: SimCluster, may_inject: Callable[[], bool], *, may_fail: bool) -> None:
+    def __init__(self, sim: SimCluster, may_inject: Callable[[], bool]) -> None:
         self._sim = sim
         self._rng = random.Random(f"{sim.seed} slow disks")
         self._may_inject = may_inject
-        self._may_fail = may_fail
+        self.may_fail: Callable[[], bool] = lambda: False
+        """Returns whether a disk may report errors now."""
+        self.failed: set[str] = set()
+        """The nodes whose disks have reported errors."""
         self._touched: list[SimDisk] = []
 
     def begin(self) -> None:
@@ -37,17 +40,18 @@ class SlowDisks:
     def _stall(self) -> None:
         sim = self._sim
         rng = self._rng
-        drives = [node.drive for _, node in sorted(sim.nodes.items()) if node.drive is not None]
+        drives = [(name, node.drive) for name, node in sorted(sim.nodes.items()) if node.drive is not None]
         if not drives or not self._may_inject():
             return
         duration_ms = rng.choice(STALL_MS)
-        fails = self._may_fail and rng.random() < FAILURE_SHARE
-        for drive in drives if rng.random() < SHARED_SHARE else [rng.choice(drives)]:
+        fails = self.may_fail() and rng.random() < FAILURE_SHARE
+        for name, drive in drives if rng.random() < SHARED_SHARE else [rng.choice(drives)]:
             self._touched.append(drive)
             drive.slowness = rng.choice(SLOWNESS)
             drive.stalls_until_ms = sim.clock.now_ms + duration_ms
             drive.stalls_writes = rng.random() < 0.5
             if fails:
+                self.failed.add(name)
                 drive.is_failing = True
                 sim.clock.after(duration_ms + rng.choice(STALL_MS), partial(_repair, drive))
         sim.counters["disks stalled"] += 1

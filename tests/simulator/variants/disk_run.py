@@ -114,7 +114,7 @@ class DiskCluster(SimCluster):
         return super().start_node(name)
 
     def persist(self, effect: Persist) -> None:
-        for shard, entry in effect.delta.shards.items() if effect.delta and self.volumes else ():
+        for shard, entry in effect.delta.shards.items() if effect.delta else ():
             copy = self.by_boot[entry.primary].core.state.storage.stale.copies.get(shard)
             if copy:
                 self.commit_checker.resume_from(shard, entry.primary, copy.report.position)
@@ -209,9 +209,11 @@ class DiskPart(Part):
     def start(self) -> None:
         if self.restore_share:
             self.backups.begin()
+        self.sim.copy_checker.expects_adoptions = True
+        # A power failure without syncs, and a restore, each rely on one intact replica, whose disk must keep working.
+        self.run.slow_disks.may_fail = lambda: self.sim.durability == "disk" and not self.sim.restored_pids
         rng = random.Random(f"{self.run.seed} full")
         if rng.random() < FILL_SHARE:
-            self.sim.copy_checker.expects_adoptions = True
             FullDisks(self.sim, rng, lambda: self.run.in_fault_phase).begin()
         rng = random.Random(f"{self.run.seed} stops")
         PlannedStops(self.sim, rng, lambda: self.run.in_fault_phase, self.run.faults.revive_manager).begin()
@@ -336,6 +338,9 @@ class DiskPart(Part):
             if named and sum(sim.counters[loss] for loss in STATE_LOSSES) > 1:
                 check_both_sides(sim, named)
                 return
+            if self._awaits_confirmed_loss():
+                sim.counters["shards lost with their last disk"] += 1
+                return
             raise Violation("unavailable", f"nodes with their data do not rejoin: {self.run.describe_cluster()}")
         if not self.run.wait(lambda: not self._troubles(), REJOIN_MS):
             raise Violation("no-convergence", f"nodes do not log although their disks are free: {self._troubles()}")
@@ -350,6 +355,14 @@ class DiskPart(Part):
             left = "the cluster version"
         if left:
             raise Violation("no-convergence", f"the manager has not recovered {left}: {self.run.describe_cluster()}")
+
+    def _awaits_confirmed_loss(self) -> bool:
+        """Return whether the status reports lost shards, and each of them has lost its last disk to an I/O error."""
+        sim = self.sim
+        shards = enumerate(sim.map.shards)
+        lost = [number for number, shard in shards if not any(sim.by_boot[boot].alive for boot in shard.replicas)]
+        is_reported = bool(lost) and sim.manager.core.status()["lost_shards"] == len(lost)
+        return is_reported and all(map(self.run.has_lost_last_disk, lost))
 
     def _troubles(self) -> dict[str, str]:
         nodes = (node for node in self.sim.nodes.values() if node.alive)
