@@ -583,7 +583,8 @@ class SimRun:
             awaited = [member.boot for member in members if member.state == DOWN]
         else:
             return
-        gone = [boot for boot in awaited if self._may_declare_dead(boot)]
+        damaged = [boot for boot in manager.core.recovery.unheard if self._has_damaged_wal(boot)]
+        gone = [boot for boot in awaited if boot in damaged or self._may_declare_dead(boot)]
         if gone:
             sim.send_admin("declare-dead", boots=gone)
 
@@ -622,6 +623,14 @@ class SimRun:
         if sim.manager.knows_time or not sim.manager.core.recovery.is_done:
             return False
         return not any(node.alive and node.knows_time for node in sim.nodes.values())
+
+    def _has_damaged_wal(self, boot: int) -> bool:
+        """Return whether the WAL of a dead process was replaced by a backup, or is marked as incomplete."""
+        sim = self.sim
+        node = sim.by_boot[boot]
+        if node.alive or node.drive is None or sim.drives is None:
+            return False
+        return node.drive is not sim.drives.get(node.name) or node.drive.is_marked
 
     def _may_declare_dead(self, boot: int) -> bool:
         return not self.sim.by_boot[boot].alive if self.declarable_boots is None else boot in self.declarable_boots

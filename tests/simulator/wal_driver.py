@@ -110,8 +110,8 @@ class WalDriver:
 
     @property
     def has_logged_all(self) -> bool:
-        """Whether no record of the node waits for the disk."""
-        return self._round is None and not self._port.state.wal.records
+        """Whether no record of the node waits for the disk, or has been dropped."""
+        return self._round is None and not self._port.state.wal.records and not self.trouble
 
     def report(self) -> DiskReport:
         """Return the condition of the WAL, for the next step."""
@@ -355,7 +355,7 @@ class WalDriver:
         self.trouble = ""
         self._rewriting = None
         self._record_logged(appends, positions)
-        if self.has_logged_all:
+        if not port.state.wal.records:
             self._record_logged(port.state.wal.appends, port.state.storage.store.positions)
         self._sync(len(drive), port.state.wal.appends)
         self._sim.counters["WALs repaired in place"] += in_place
