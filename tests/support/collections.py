@@ -3,6 +3,7 @@
 from zkv.client.collections.stored_items import ItemPages
 from zkv.client.recipes.queues.layout import QueueKeys
 from zkv.client.scan import ALL_PREFIXES, Scan
+from zkv.client.streams.copies import pages_of, read_stream
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import MEMBER_BYTES, QUEUE, STREAM, header_of
 
@@ -52,6 +53,18 @@ def fill(kv):
     call(kv, JOBS, "queue.take", 1, HOUR_MS, None)
 
 
+def stored_items(kv, key, kind):
+    """Return all items of a collection that does not change meanwhile. `key` includes its namespace."""
+    pages = ItemPages(kv, key, kind, stored=True)
+    if kind == STREAM:
+        return [item for page in pages_of(read_stream(), pages._call) for item in page]
+    items, cursor = pages._page(None, None)
+    while cursor is not None:
+        more, cursor = pages._page(cursor, None)
+        items += more
+    return items
+
+
 def contents(kv, without=()):
     """Return stored key -> (whether it expires, its value or items). Jobs are by due time, in hours."""
     found = {}
@@ -63,7 +76,7 @@ def contents(kv, without=()):
                     if key in without:
                         continue
                     if header := header_of(value):
-                        value = [item for items in ItemPages(kv, key, header.kind, stored=True) for item in items]
+                        value = stored_items(kv, key, header.kind)
                         assert len(value) == header.length + (header.kind == STREAM)  # its bounds
                         if header.kind == QUEUE:
                             value = [(*job[:3], round(job[3] / HOUR_MS), *job[4:]) for job in value]
