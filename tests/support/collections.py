@@ -3,7 +3,7 @@
 from zkv.client.collections.stored_items import ItemPages
 from zkv.client.recipes.queues.layout import QueueKeys
 from zkv.client.scan import ALL_PREFIXES, Scan
-from zkv.client.streams.copies import pages_of, read_stream
+from zkv.client.streams.copies import read_stream
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import MEMBER_BYTES, QUEUE, STREAM, header_of
 
@@ -51,6 +51,22 @@ def fill(kv):
     ]
     call(kv, JOBS, "queue.put", jobs)
     call(kv, JOBS, "queue.take", 1, HOUR_MS, None)
+
+
+def pages_of(reading, call):
+    """Yield the pages of a `Reading`, whose calls `call` executes."""
+    result = None
+    while True:
+        try:
+            step = reading.send(result)
+        except StopIteration:
+            return
+        if isinstance(step, list):
+            result = None
+            if step:
+                yield step
+        else:
+            result = call(*step)
 
 
 def stored_items(kv, key, kind):

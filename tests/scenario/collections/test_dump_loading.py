@@ -10,8 +10,9 @@ from tests.scenario.harness import T2, S, T
 from tests.scenario.recovery.test_dumping import Dumper
 from tests.scenario.transaction_calls import cluster, values
 from tests.simulator.variants.load_run import copy_of
+from tests.support.collections import pages_of
 from zkv.client.plans import Many, One
-from zkv.client.streams.copies import pages_of, read_stream
+from zkv.client.streams.copies import read_stream
 from zkv.core.node.storage.wal_buffer import DiskStatus
 from zkv.core.operations import REPLACE
 from zkv.core.protocol.collections import HASH
