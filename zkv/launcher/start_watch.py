@@ -154,10 +154,12 @@ def _serves_every_shard(status: Mapping[str, Any], boots: Mapping[str, str]) -> 
 
 
 def _awaits_operator(status: Mapping[str, Any], boots: Mapping[str, str]) -> bool:
-    """Return whether stale copies wait for an operator, who needs a running manager to adopt them."""
+    """Return whether stale copies or absent nodes wait for an operator, who needs a running manager for that."""
     joined = {node["boot"] for node in status["nodes"] if node["state"] == "up"}
     if not joined.issuperset(boots.values()):
         return False
+    if "unheard" in status:
+        return True
     if "stale_copies" not in status:
         return False
     return bool(status["inactive_shards"] == status["lost_shards"])

@@ -20,6 +20,11 @@ def command(cluster, *words):
     return run(*words, ZKV_RUN_DIR=str(cluster.run_dir)).returncode == 0
 
 
+def give_up_unheard(cluster):
+    eventually(lambda: "unheard" in cluster.health(), "the manager waits for an operator")
+    assert command(cluster, "admin", "declare-dead", *(node["name"] for node in cluster.health()["unheard"]), "--yes")
+
+
 def diverge(cluster, data):
     """Let each node accept writes while the other is stopped. The manager ends up on the side of server2."""
     cluster.kill("server2")
@@ -29,6 +34,7 @@ def diverge(cluster, data):
     shutil.rmtree(data / "manager")
     cluster.restart_manager()
     assert command(cluster, "launch", "restart", "server2")
+    give_up_unheard(cluster)
     eventually(lambda: cluster.health()["inactive_shards"] == 1, "server2 serves")
     with cluster.client(timeout_s=WAIT_S) as kv:
         kv.mput({ON_SECOND: "second", ON_BOTH: "second"})
@@ -40,6 +46,8 @@ def diverge(cluster, data):
 def serve_side(data):
     """Start the cluster on the directories that are left, and reset the shards that they lack."""
     with LocalCluster(data_dir=data, allow_lost_shards=True) as cluster:
+        if "unheard" in cluster.health():
+            give_up_unheard(cluster)
         eventually(lambda: command(cluster, "admin", "reset-shards", "--all-lost", "--yes"), "the shard is reset")
         assert "diverged" not in cluster.wait_healthy()
         yield cluster
