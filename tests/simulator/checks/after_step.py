@@ -244,8 +244,11 @@ class StepChecker:
         peer = self._sim.processes[sender]
         stream = process.core.state.peers.incoming.get(peer.boot) if isinstance(peer, NodeProcess) else None
         if stream is not None and stream.refused:
-            named = {shard for shard, _, _ in read(Ack, frame).refusals}
-            if not named.issuperset(stream.refused):
+            received, _, refusals = read(Ack, frame)
+            named = {shard for shard, _, _ in refusals}
+            # An ACK that has waited for a sync may be sent before a later batch of the same step is refused.
+            covered = {shard for shard, (first, _) in stream.refused.items() if first <= received}
+            if not named.issuperset(covered):
                 raise Violation("fencing", f"{process.pid} refused {stream.refused}, but its ACK lists only {named}")
 
     def _check_single_primary(self, process: NodeProcess) -> None:
