@@ -6,6 +6,8 @@ last_start      the data directory that a start without --data-dir resumes
 spec_builder    builds the spec of a start from its options and the data directory
 resume          which options the next start inherits
 backup_schedule the same for the options of automatic backups
+security        decides whether a cluster has a secret
+privacy         closes an existing directory to other accounts
 data_check      refuses a start that could serve none of the stored data
 links           finds the links that lead from a copy to data that was not copied
 size_check      refuses a start with fewer nodes or more replicas if the data would not fit

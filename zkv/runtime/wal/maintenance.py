@@ -367,7 +367,7 @@ class Maintenance:
             node.check_held_segments(segment_files(self._wal.path))
         header = node.first_append()
         self._is_starting = True
-        self.queue.call(partial(self._begin_segment, header.body, self._needed_bytes(), node.state.wal.appends), header)
+        self.queue.call(partial(self._begin_segment, header.body, self._needed_bytes(), node.appends), header)
         self.queue.await_all()
 
     def _begin_segment(self, header: bytes, needed_bytes: int, appends: int) -> tuple[int, int] | None:

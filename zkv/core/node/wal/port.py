@@ -252,6 +252,21 @@ class WalPort:
 
     # --- appends ------------------------------------------------------------------------------------------------------
 
+    @property
+    def has_records(self) -> bool:
+        """Whether `take_append` would return something."""
+        return bool(self.state.wal.records)
+
+    @property
+    def appends(self) -> int:
+        """The number of appends that have been taken so far."""
+        return self.state.wal.appends
+
+    @property
+    def disk_trouble(self) -> str:
+        """The trouble with the disk that was last reported, or ""."""
+        return self.state.wal.disk.trouble
+
     def take_append(self) -> Append | None:
         """Remove and return the records that the node has produced since the last call, if there are any."""
         if not self.state.wal.records:
