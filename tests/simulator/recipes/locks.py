@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict
 from contextlib import suppress
 from functools import partial
@@ -12,9 +13,13 @@ from tests.simulator.hosts.host import Host, current_host
 from tests.simulator.hosts.part import FAILURES, MAX_TIMEOUT_S, Disturbed, expect
 from tests.simulator.recipes.programs import Programs
 from zkv import AsyncLock
-from zkv.core.clock_accuracy import FAST_MS
+from zkv.core.clock_accuracy import FAST_MS, max_jump_ms
 from zkv.errors import LockLost, TimedOut
 from zkv.runtime.clock import now_s
+
+RETRY_S = 0.07
+SPARE_ATTEMPTS = 5
+"""How many attempts to take a lock over may follow the time at which it is due."""
 
 
 class Locks:
@@ -120,13 +125,18 @@ class Locks:
         """Take over a lock that is not renewed, by single attempts of new objects. Its holder must learn of that."""
         part = self._part
         name = self._part.unique()
-        first = part.kv.lock(name, 0.2)
+        settings = part.sim.settings
+        # A new object learns the lock's age only from its stamp, and subtracts the possible error of cluster time. That
+        # delay would hide an early takeover of a lock with a shorter life.
+        jump_s = max_jump_ms(settings.round_trip_ms) / 1000
+        first = part.kv.lock(name, jump_s + 0.2)
         await self._acquire(first, part.timeout_s)
-        for _ in range(10):
+        due_s = first.ttl_s * (1 + settings.drift_margin) + jump_s
+        for _ in range(math.ceil(due_s / RETRY_S) + SPARE_ATTEMPTS):
             with suppress(TimedOut):
                 await self._acquire(part.kv.lock(name, self._rng.choice((0.01, 10))), 0)
                 break
-            await asyncio.sleep(0.07)
+            await asyncio.sleep(RETRY_S)
         else:
             raise Disturbed("an expired lock is not taken over")
         with suppress(LockLost):
