@@ -24,6 +24,7 @@ class Disk:
         self.bench = bench
         self.node = bench.node(pid)
         enable_wal(self.node)
+        bench.map.members[self.node.boot] = self.node.map.members[self.node.boot]  # later maps list its disk too
         self.node.state.storage.update_limit()
         self.segments: dict[int, bytes] = {}
         self.number = 0
