@@ -34,7 +34,7 @@ class MapEnvironment(Protocol):
 class LossForgotten(Exception):
     """A shard continues from an outdated replica, and nothing is left that could tell the manager so (SAFETY 30).
 
-    The manual lists this among the known problems, and promises nothing about the results that follow.
+    The manual says that a restore goes back in time, and promises nothing about the results that follow.
     """
 
 
