@@ -65,7 +65,10 @@ def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
     elif status["recovery"] and health == "forming":
         yield f"stop the nodes that belong to other clusters, and restart the manager{_restart_hint(status, 'manager')}"
     elif status["recovery"]:
-        yield f"start the cluster's nodes that are not running{_restart_hint(status)}, and wait for them to join"
+        yield (
+            f"start the cluster's nodes that are not running{_restart_hint(status)}, and wait for them to join. "
+            "Restart a node that runs without its data on the right directory"
+        )
     elif health == "forming":
         missing = status["expected_nodes"] - len(status["nodes"])
         start = f"start {counted(missing, 'more node')}" if missing > 0 else "start the nodes that have not joined"

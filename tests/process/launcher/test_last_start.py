@@ -115,6 +115,7 @@ def test_missing_data_is_refused_in_every_form_unless_fresh_is_given(run_dir):
     shutil.rmtree(data)
     assert_refused(run_dir, naming="--fresh")
     assert_refused(run_dir, f"--data-dir={data}", naming="--fresh")
+    assert_refused(run_dir, f"--data-dir={run_dir.with_name('mistyped')}", naming="--fresh")
     assert start(run_dir, "--restore").returncode == 2  # a start that fails creates the folder
     assert_refused(run_dir, naming="--fresh")
     (data / "server1").mkdir()  # like the mount point of one node's disk
@@ -157,6 +158,28 @@ def test_start_does_not_overlook_data_on_other_machines(run_dir, tmp_path, folde
     (run_dir / f"{folder}.used").touch()
     refused = start(run_dir, f"--on={on}")
     assert (refused.returncode, "places.json" in refused.stderr) == (2, True)
+
+
+def test_fresh_does_not_delete_the_data_of_a_cluster_before_the_last_one(run_dir, tmp_path):
+    with started(run_dir, "--insecure") as kv:
+        kv.put("key", "earlier")
+    with started(run_dir, "--insecure", f"--data-dir={tmp_path / 'later'}"):
+        pass
+    assert_refused(run_dir, "--fresh", naming="--data-dir")
+    with started(run_dir, "--insecure", f"--data-dir={run_dir / 'data'}") as kv:
+        assert kv.get("key") == "earlier"
+
+
+def test_insecure_alone_does_not_open_a_cluster_that_has_users(run_dir, tmp_path):
+    secret = run_dir / "data" / "secret"
+    with started(run_dir, secret=secret) as kv:
+        succeed(
+            "admin", "user", "add", "shop", "--write=shop", f"--output={tmp_path / 'shop'}", f"--manager={kv.manager}"
+        )
+    refused = start(run_dir, "--insecure")
+    assert (refused.returncode, "--no-secure" in refused.stderr) == (2, True)
+    with started(run_dir, "--insecure", "--secure", secret=tmp_path / "shop") as kv:
+        assert kv.namespace("shop").get("key") is None
 
 
 def test_fresh_leaves_the_last_data_directory_alone_and_keeps_encryption(run_dir, disk):

@@ -374,7 +374,7 @@ def start(
 ) -> None:
     """Start a manager and N storage nodes."""
     from zkv.launcher.files import switch
-    from zkv.launcher.files.last_start import LastStart, data_dir_to_resume, read_last_start
+    from zkv.launcher.files.last_start import LastStart, check_fresh_is_unambiguous, data_dir_to_resume, read_last_start
     from zkv.launcher.files.spec_builder import build_spec
     from zkv.launcher.scratch import is_scratch_cluster
 
@@ -410,6 +410,8 @@ def start(
     kept = None if durability == "none" else local_dir
     if kept and not data_dir and not fresh:  # outside the run directory, --fresh deletes only what --data-dir names
         kept = data_dir_to_resume(last, directory, restore=restore)
+    if kept and not data_dir and fresh:
+        check_fresh_is_unambiguous(last, directory)
     on = settings["on"]
     if on:
         is_unsupervised = manager_restart is False or respawn is False

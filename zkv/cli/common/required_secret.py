@@ -5,18 +5,16 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from zkv.core.settings import SECRET_ENV, ManagerConfig, NodeConfig, is_loopback, managers_in
 from zkv.errors import SettingError
 from zkv.runtime.files.atomic import write_atomically
 from zkv.runtime.files.directories import make_directory
 from zkv.runtime.files.local_managers import private_directory
+from zkv.runtime.files.places import DEFAULT_SECRET_MARKER, VOLUME_ENTRIES
 
 C = TypeVar("C", NodeConfig, ManagerConfig)
-
-_MARKER: Final = "default-secret"
-"""The empty file in the directory of a server that has used the account's secret."""
 
 
 def with_secret(config: C, directory: str | None) -> C:
@@ -37,14 +35,14 @@ def with_secret(config: C, directory: str | None) -> C:
         return config
     raise SettingError(
         "refusing to keep data without a secret, because every account on this machine could read and change it: "
-        "create one with `zkv admin secret new cluster.secret` and give all managers and nodes --secret cluster.secret "
-        f"(or set {SECRET_ENV}). To run without one, as a cluster does that is already running so, pass --insecure"
+        f"give all managers and nodes the cluster's secret with --secret FILE ({SECRET_ENV}). If it has none, create "
+        "one with `zkv admin secret new FILE`, or pass --insecure (ZKV_INSECURE=1) to run without"
     )
 
 
 def _may_use_default(directory: Path) -> bool:
     names = {path.name for path in directory.glob("*")}
-    return _MARKER in names or names <= {"lost+found"}
+    return DEFAULT_SECRET_MARKER in names or names <= VOLUME_ENTRIES
 
 
 def _prepare(secret: str, directory: Path) -> None:
@@ -55,4 +53,4 @@ def _prepare(secret: str, directory: Path) -> None:
         write_secrets(secret, [Secret.new()], replace=False)
     with suppress(OSError):  # the marker exists, or the server will report what is wrong with the directory
         make_directory(directory)
-        write_atomically(directory / _MARKER, "", replace=False)
+        write_atomically(directory / DEFAULT_SECRET_MARKER, "", replace=False)

@@ -124,22 +124,37 @@ def data_dir_to_resume(last: LastStart, run_dir: RunDir, *, restore: bool) -> st
 
 
 def check_not_missing(spec: ClusterSpec, run_dir: RunDir) -> None:
-    """Raise SettingError if the last cluster stored its data where this start would create an empty one."""
+    """Raise SettingError if the last cluster's data is missing, and this start would create an empty cluster.
+
+    That includes a start on another empty directory, whose name may be a mistyped new location of the data.
+    """
     if spec.data_dir is None or spec.fresh or spec.restore:  # a restore has its own check for missing data
         return
-    if not _was_last_used(spec.data_dir, run_dir):
-        return
-    with suppress(OSError):
-        if has_node_data(Path(spec.data_dir)):
-            return
-    raise SettingError(f"the last cluster in {run_dir} stored its data in {spec.data_dir}, but {_MISSING}")
+    recorded = _recorded_data_dir(run_dir)
+    if recorded and not _has_readable_data(recorded) and not _has_readable_data(spec.data_dir):
+        raise SettingError(f"the last cluster in {run_dir} stored its data in {recorded}, but {_MISSING}")
 
 
-def _was_last_used(data_dir: str, run_dir: RunDir) -> bool:
-    """Return whether the last cluster of a run directory that stored data is known to have done so in `data_dir`."""
+def check_fresh_is_unambiguous(last: LastStart, run_dir: RunDir) -> None:
+    """Raise SettingError if --fresh without --data-dir would delete the data of another cluster than the last one."""
+    if last.data_dir and _has_readable_data(str(run_dir.data)):
+        raise SettingError(
+            f"--fresh would delete the data in {run_dir.data}, but the last cluster in {run_dir} stored its data in "
+            f"{last.data_dir}: name the directory that is to start empty with --data-dir"
+        )
+
+
+def _recorded_data_dir(run_dir: RunDir) -> str:
+    """Return where the last cluster of a run directory that stored data has done so, or "" if that is unknown."""
     try:
         last = read_last_start(run_dir)
     except SettingError:
+        return ""
+    return str(run_dir.data) if last.used_default else last.data_dir
+
+
+def _has_readable_data(data_dir: str) -> bool:
+    try:
+        return has_node_data(Path(data_dir))
+    except OSError:
         return False
-    recorded = str(run_dir.data) if last.used_default else last.data_dir
-    return bool(recorded) and os.path.realpath(recorded) == os.path.realpath(data_dir)

@@ -7,9 +7,11 @@ inherited. A secret that the user has asked for is inherited, until a start turn
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from zkv.errors import SettingError
+from zkv.launcher.files.data_check import node_directories
 from zkv.launcher.files.resume import Options
 
 
@@ -38,3 +40,16 @@ def choose_security(given: Options, inherited: Mapping[str, Any], *, needs_secre
     if given.secure or inherited:
         return {"secure": True, **inherited}
     return {"secure": needs_secret, "has_default_secret": needs_secret}
+
+
+def check_has_no_users(data_dir: Path) -> None:
+    """Raise SettingError if the cluster has users, whose rights would end if `--insecure` waived its secret."""
+    from zkv.runtime.node.users_file import read_users
+
+    for directory in node_directories(data_dir):
+        _, table = read_users(directory)
+        if table.users:
+            raise SettingError(
+                f"the cluster in {data_dir} has users, and --insecure (ZKV_INSECURE) would open it to everybody: add "
+                "--secure to keep its secret, or --no-secure to run without it"
+            )

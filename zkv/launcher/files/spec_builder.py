@@ -14,7 +14,7 @@ from zkv.launcher.files.datadir import merge_spec_fields, previous_cluster, shar
 from zkv.launcher.files.last_start import check_not_missing
 from zkv.launcher.files.resume import Options, resume
 from zkv.launcher.files.rundir import RunDir
-from zkv.launcher.files.security import choose_security, security_of
+from zkv.launcher.files.security import check_has_no_users, choose_security, security_of
 from zkv.launcher.spec import MANAGER, ClusterSpec, Remote
 
 
@@ -82,6 +82,9 @@ def build_spec(
     resumed = resume(options, previous, None if remote else data_dir, default_port, is_remote=remote is not None)
     inherited = security_of(previous) if previous else last_security or security_of(stored)
     security = choose_security(options, inherited, needs_secret=not is_temporary and not insecure)
+    loses_secret = previous and previous.get("secure") and not security["secure"]
+    if data_dir and loses_secret and options.secure is None:
+        check_has_no_users(Path(data_dir))
     usual_durability = "process" if is_temporary else "disk"
     stored_fields = merge_spec_fields(
         previous,

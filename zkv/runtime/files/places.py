@@ -7,6 +7,8 @@ from typing import Final
 
 from zkv.errors import SettingError
 
+DEFAULT_SECRET_MARKER: Final = "default-secret"
+"""The empty file in the directory of a server that has used the secret of its account."""
 VOLUME_ENTRIES: Final = frozenset({"lost+found", ".snapshot", ".zfs"})
 """What file systems keep in the root of a volume. A directory that has only these counts as empty."""
 

@@ -198,7 +198,10 @@ def _read_file(path: str) -> tuple[Secret, ...]:
         with open(path, "rb") as file:
             found = _parse(_lines_of_file(file.read(_FILE_BYTES)))
     except PermissionError as error:
-        advice = f"give the user {os.geteuid()} access to its directory, and make that user its owner"
+        advice = (
+            f"if it is meant for the user {os.geteuid()}, give that user access to its directory, and make that user "
+            "its owner. Give an application a secret of its own, from `zkv admin user add`"
+        )
         raise SettingError(f"cannot read the secret {path}: {error.strerror}; {advice}") from None
     except OSError as error:
         raise SettingError(f"cannot read the secret {path}: {error.strerror}") from None

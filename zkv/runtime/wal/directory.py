@@ -13,7 +13,7 @@ from zkv.migrations.node_directories import convert_node_directory, stored_forma
 from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, sync_path, write_atomically
 from zkv.runtime.files.directories import make_directory
 from zkv.runtime.files.disk_watchdog import DiskWatchdog
-from zkv.runtime.files.places import VOLUME_ENTRIES
+from zkv.runtime.files.places import DEFAULT_SECRET_MARKER, VOLUME_ENTRIES
 from zkv.runtime.wal import node_options
 from zkv.runtime.wal import segments as layout
 from zkv.runtime.wal.directory_lock import DirectoryLock, is_same
@@ -99,6 +99,6 @@ class WalDirectory:
 def _check_not_foreign(path: Path) -> None:
     """Raise UsageError if a directory without a format has files, but no WAL."""
     names = {file.name for file in path.iterdir() if file.suffix != TEMPORARY_SUFFIX}
-    names -= {"format", "lock", INCOMPLETE, node_options.FILE_NAME, *VOLUME_ENTRIES}
+    names -= {"format", "lock", INCOMPLETE, node_options.FILE_NAME, DEFAULT_SECRET_MARKER, *VOLUME_ENTRIES}
     if names and "extent" not in names and not layout.segment_files(path):
         raise UsageError(f"{path} is not a zkv data directory (it contains {min(names)}): choose another --data-dir")
