@@ -13,6 +13,7 @@ import pytest
 from tests.unit.client.test_watch import FakeFrontEnd
 from tests.unit.core.client.harness import S2, A, B, ClientHarness, S, T
 from zkv.client.flush import FlushOperations
+from zkv.client.plans import FetchMap
 from zkv.client.scan import Scan
 from zkv.core import operations
 from zkv.core.protocol import wire
@@ -88,6 +89,29 @@ def test_scan_resumes_after_timeout() -> None:
         scanner.front_end.run(scanner.scan.steps(CLIENT), lambda: scanner.harness.wait(6000))
     assert len(scanner.harness.requests()) == 1
     assert scanner.step({A: [scan_reply(S, T)]}) == [S, T]
+    assert scanner.scan.done
+
+
+def time_out_at_second_map(steps: Any) -> Any:
+    """Run the steps of a scan, but let the fetch of the map that follows the pages time out."""
+    fetches = 0
+    step = next(steps)
+    while True:
+        fetches += isinstance(step, FetchMap)
+        step = steps.throw(TimedOut("no map", outcome_unknown=False)) if fetches == 2 else steps.send((yield step))
+
+
+@pytest.mark.parametrize("is_paged", [False, True])
+def test_scan_reads_pages_again_that_a_failure_has_kept_from_its_caller(is_paged: bool) -> None:
+    scanner = ScanHarness()
+    assert scanner.step({A: [scan_reply(omitted=[0])], B: [scan_reply(T)]}) == [T]
+    if is_paged:
+        assert scanner.step({A: [scan_reply(omitted=[0])]}) == []
+    replies = {A: [scan_reply(S)]}
+    with pytest.raises(TimedOut):
+        scanner.front_end.run(time_out_at_second_map(scanner.scan.steps(CLIENT)), lambda: scanner.reply(replies))
+    assert not scanner.scan.done
+    assert scanner.step(replies) == [S]
     assert scanner.scan.done
 
 
