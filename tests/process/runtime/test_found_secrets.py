@@ -81,7 +81,8 @@ def test_record_applies_only_to_addresses_of_its_manager(bound, address, is_foun
 
 def test_record_of_a_killed_manager_is_ignored_and_then_removed():
     with sleeper() as process:
-        stale = record_manager("tcp://127.0.0.1:7000", "/file", process.pid)
+        record_manager("tcp://127.0.0.1:7000", "/file", process.pid)
+        (stale,) = Path.home().glob(".local/share/zkv/7000-*")
     assert recorded_secret("tcp://127.0.0.1:7000") == ""
     record_manager("tcp://127.0.0.1:7001", "/file", os.getpid())
     assert not stale.exists()
@@ -89,7 +90,8 @@ def test_record_of_a_killed_manager_is_ignored_and_then_removed():
 
 def test_manager_without_a_home_records_nothing(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path / "missing"))
-    assert record_manager("tcp://127.0.0.1:7000", "/file", os.getpid()) is None
+    record_manager("tcp://127.0.0.1:7000", "/file", os.getpid())
+    assert recorded_secret("tcp://127.0.0.1:7000") == ""
     assert not (tmp_path / "missing").exists()
 
 

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 from zkv.core.settings import WILDCARDS, is_loopback, join_endpoint, managers_in, split_endpoint
 from zkv.runtime.files.atomic import write_atomically
+from zkv.runtime.files.directories import make_directory
 from zkv.runtime.system import interface_addresses, network_id, start_time_of
 
 _DIRECTORY: Final = "~/.local/share/zkv"
@@ -43,28 +44,25 @@ def private_directory() -> Path | None:
         # Under sudo, the home may be that of another account, which could not use a directory made here.
         if not directory.is_absolute() or os.stat(os.path.expanduser("~")).st_uid != os.geteuid():
             return None
-        directory.mkdir(0o700, parents=True, exist_ok=True)
+        make_directory(directory)
     except OSError:
         return None
     return directory
 
 
-def record_manager(endpoint: str, secret: str, pid: int) -> Path | None:
-    """Record the secret of the manager with this pid. Return the file, or None if there is none."""
+def record_manager(endpoint: str, secret: str, pid: int) -> None:
+    """Record the secret of the manager with this pid, and delete the records of managers that have exited."""
     directory = private_directory()
     if directory is None:
-        return None
+        return
     machine = socket.gethostname()
     file = directory / f"{split_endpoint(endpoint)[1]}-{machine}-{pid}.json"
-    try:
+    with suppress(OSError):
         for stale, record in _records("*"):
             if record.machine == machine and not record.is_running:
                 stale.unlink(missing_ok=True)
         record = _Record(endpoint, os.path.abspath(secret), pid, start_time_of(pid), machine, network_id())
         write_atomically(file, json.dumps(record._asdict()), sync=False)
-    except OSError:
-        return None
-    return file
 
 
 def recorded_secret(managers: str) -> str:

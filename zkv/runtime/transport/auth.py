@@ -16,8 +16,6 @@ import logging
 import os
 from collections import Counter
 from collections.abc import Callable
-from contextlib import suppress
-from pathlib import Path
 from typing import Final, NamedTuple
 
 import zmq
@@ -84,8 +82,6 @@ class Listeners:
         self._secret = self.keyring.secrets[0] if self.keyring else None
         """The secret with which the sockets are bound."""
         self._config = config
-        self._own_record: Path | None = None
-        """The file from which this account's programs learn the secret of a manager."""
         self.zap_socket = sockets.authenticator(context)
         self.connections = ConnectionLimits(encrypted=self.keyring is not None)
         self.handshakes = HandshakeDeadlines(self.connections.close_if_unfinished)
@@ -113,6 +109,8 @@ class Listeners:
         if self._secret is not None:
             sockets.secure(socket, self._secret.listener_keys(), domain)
         self._check_exposure(endpoint)
+        if is_router:
+            self._record_secret(endpoint)  # first, because a waiting client looks for it as soon as it is refused
         events = sockets.monitor(socket, _EVENTS)
         try:
             bound = sockets.bind(socket, endpoint, listen_fd)
@@ -125,9 +123,14 @@ class Listeners:
         self.connections.ports.add(split_endpoint(bound)[1])
         if is_router:
             self._router_port = split_endpoint(bound)[1]
-        if is_router and isinstance(self._config, ManagerConfig) and self._config.secret:
-            self._own_record = record_manager(bound, self._config.secret, os.getpid())
+            self._record_secret(bound)
         return bound
+
+    def _record_secret(self, endpoint: str) -> None:
+        """Let this account's programs find the secret of a manager, if its port is known."""
+        _, port = split_endpoint(endpoint)
+        if port and isinstance(self._config, ManagerConfig) and self._config.secret:
+            record_manager(endpoint, self._config.secret, os.getpid())
 
     def _evades_shares(self, port: int, descriptor: int) -> bool:
         return port == self._router_port and self.identities is not None and self.identities.evades_shares(descriptor)
@@ -268,9 +271,6 @@ class Listeners:
 
     def close(self) -> None:
         """Close all listening sockets."""
-        if self._own_record is not None:
-            with suppress(OSError):
-                self._own_record.unlink()
         while self._listeners:
             listener = self._listeners.pop()
             sockets.unmonitor(listener.socket, listener.events)
