@@ -22,7 +22,6 @@ Examples:
   zkv start --detach       start a cluster on this machine, in the background
   zkv put greeting hello
   zkv get greeting
-  zkv stop
 
 Run `zkv COMMAND --help` for the options, examples and exit statuses of a command. The options that
 select a cluster (--manager, --namespace, --secret), --timeout and --json can come before or after it.

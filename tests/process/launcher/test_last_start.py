@@ -178,8 +178,11 @@ def test_insecure_alone_does_not_open_a_cluster_that_has_users(run_dir, tmp_path
         )
     refused = start(run_dir, "--insecure")
     assert (refused.returncode, "--no-secure" in refused.stderr) == (2, True)
-    with started(run_dir, "--insecure", "--secure", secret=tmp_path / "shop") as kv:
-        assert kv.namespace("shop").get("key") is None
+    with (
+        started(run_dir, "--insecure", "--secure", secret=secret) as kv,
+        Client(kv.manager, WAIT_S, secret=tmp_path / "shop", namespace="shop") as shop,
+    ):
+        assert shop.incr("visits") == 1
 
 
 def test_fresh_leaves_the_last_data_directory_alone_and_keeps_encryption(run_dir, disk):

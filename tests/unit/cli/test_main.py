@@ -51,7 +51,7 @@ def run(line, program="zkv"):
 
 def test_commands_are_the_objects_of_the_other_programs():
     expected = {name: command(name) for name in (*COMMANDS, "worker", "scratch")} | command("client").commands
-    expected |= {name: command("launch").commands[name] for name in ("start", "stop")}
+    expected |= {name: command("launch").commands[name] for name in ("start", "stop", "env")}
     expected |= {"status": command("admin").commands["status"], "completion": main.commands["completion"]}
     names = main.list_commands(click.Context(main))
     assert sorted(names) == sorted(expected)
