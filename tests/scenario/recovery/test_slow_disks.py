@@ -4,6 +4,7 @@ from math import inf
 
 import pytest
 
+from tests.scenario.collection_calls import evaluation
 from tests.scenario.managed_cluster import ManagedCluster
 from zkv.core import operations
 from zkv.core.client.calls import Call
@@ -32,10 +33,13 @@ class Cluster(ManagedCluster):
             node.drive.stalls_until_ms = self.clock.now_ms + duration_ms
 
     def begin_put(self, **options):
-        now_ms = self.writer.now_ms()
-        call = Call(operations.PUT, ["key"], ["new"], now_ms, now_ms + 20_000, **options)
-        self.writer.core.submit(call)
-        self.writer.wake_in(0.0)
+        return self.begin(self.writer, operations.PUT, "key", "new", **options)
+
+    def begin(self, client, op, key, value, **options):
+        now_ms = client.now_ms()
+        call = Call(op, [key], [value], now_ms, now_ms + 20_000, **options)
+        client.core.submit(call)
+        client.wake_in(0.0)
         return call
 
     def shows_new_value(self):
@@ -58,6 +62,19 @@ def test_rule_34_stall_of_all_disks_delays_only_the_write(nodes, stalls_writes):
         assert not call.done
     assert cluster.until(lambda: call.done)
     assert (call.failures, cluster.shows_new_value(), cluster.map.version) == ({}, True, version)
+
+
+def test_rule_34_read_of_a_collection_waits_only_for_the_writes_of_that_collection():
+    cluster = Cluster()
+    cluster.stall(cluster.replicas, 1000.0)
+    cluster.begin(cluster.writer, operations.COLLECTION, "written", wire.pack(("set.add", [wire.pack("a")])))
+    cluster.advance(50.0)
+    page = evaluation(("set.page", b""))
+    written = cluster.begin(cluster.reader, operations.EVALUATE, "written", page)
+    idle = cluster.begin(cluster.client("third"), operations.EVALUATE, "idle", page)
+    cluster.advance(500.0)
+    assert (written.done, idle.done, idle.failures) == (False, True, {})
+    assert cluster.until(lambda: written.done)
 
 
 @pytest.mark.parametrize("stalled", [0, 1], ids=["primary", "backup"])

@@ -87,6 +87,10 @@ class CollectionExecutor:
             joined.apply()
             self._joined = None
         waits: dict[ReplicaGroup, int] = {}
+        if request.op == operations.EVALUATE:  # the header's version is that of the whole collection (SAFETY 50)
+            for shard, key in zip(reply.shards, request.keys, strict=True):
+                self.steps.primary.depend_on_key(waits, shard, key)
+            return waits
         for shard in reply.result_shards():
             self.steps.primary.depend_on_shard(waits, shard)
         return waits

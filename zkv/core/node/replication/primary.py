@@ -21,6 +21,7 @@ from typing import Final
 
 from zkv.core.columns import is_one_shard, picker
 from zkv.core.epochs import COUNTER_LIMIT, first_counter
+from zkv.core.node.entries import version_of
 from zkv.core.node.replication.commits import Commits
 from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.held_replies import HeldReplies
@@ -120,8 +121,14 @@ class Primary:
 
     def depend_on_shard(self, waits: dict[ReplicaGroup, int], shard: int) -> None:
         """Add to `waits` the commit of everything written to `shard` so far."""
+        self._depend_on_version(waits, shard, self.state.storage.store.positions[shard])
+
+    def depend_on_key(self, waits: dict[ReplicaGroup, int], shard: int, key: str | bytes) -> None:
+        """Add to `waits` the commit of the last write or delete of a key."""
+        self._depend_on_version(waits, shard, version_of(self.state.storage.store.entry(shard, key)))
+
+    def _depend_on_version(self, waits: dict[ReplicaGroup, int], shard: int, version: int) -> None:
         group = self.group_of[shard]
-        version = self.state.storage.store.positions[shard]
         base = self.bases[shard]
         # A version is the base of its epoch plus a counter. Those of earlier epochs were committed by the activation.
         if group is not None and version > base + group.committed:
