@@ -4,8 +4,11 @@ import json
 import stat
 
 import pytest
+from click.testing import CliRunner
 
 from tests.process.support import WAIT_S, answering, cluster_of_module, run, succeed
+from zkv.cli.main import main
+from zkv.dump.atomic_file import AtomicFile
 from zkv.dump.room import RoomCheck
 
 pytestmark = pytest.mark.process
@@ -35,6 +38,20 @@ def file(tmp_path):
 def commands(request, kv, file):
     """The command that saves the cluster in `file`, and the one that writes it back."""
     return [(*words, str(file), f"--manager={kv.manager}", f"--timeout={WAIT_S}") for words in TOOLS[request.param]]
+
+
+def test_file_that_appears_during_the_command_is_not_replaced(kv, file, commands, monkeypatch):
+    save, _ = commands
+    kv.put("key", "value")
+    write = AtomicFile.write
+
+    def write_beside_another_program(self, data):
+        file.write_bytes(b"of another program")
+        return write(self, data)
+
+    monkeypatch.setattr(AtomicFile, "write", write_beside_another_program)
+    assert CliRunner().invoke(main, save).exit_code == 2
+    assert file.read_bytes() == b"of another program"
 
 
 def test_existing_file_is_replaced_only_after_confirmation(kv, file, commands):

@@ -53,10 +53,12 @@ def resolve_managers_for(named: str | None, namespace: str | None, *, changes_ke
     return resolve_manager(named, changes_keys=changes_keys)
 
 
-def confirm_replacement(file: str, *, yes: bool, json_: bool) -> None:
-    """Ask before a file that is not empty is replaced. Raises as `confirm_loss`."""
+def confirm_replacement(file: str, *, yes: bool, json_: bool) -> bool:
+    """Ask before a file that is not empty is replaced, and return whether there is one. Raises as `confirm_loss`."""
     if os.path.isfile(file) and os.path.getsize(file):
         confirm_loss(f"replace the existing file {file}", yes=yes, json_=json_)
+        return True
+    return False
 
 
 def manager_link(manager: str, timeout_s: float) -> AdminLink:

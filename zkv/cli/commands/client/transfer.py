@@ -73,8 +73,7 @@ def export(ctx: click.Context, /, file: str, prefix: str, yes: bool, **options: 
     with ExitStack() as stack:
         stack.enter_context(report_on_failure(report, json=context.json and bool(target), about=[{"file": file}]))
         sink = stack.enter_context(target) if target else sys.stdout.buffer
-        if target:
-            confirm_replacement(file, yes=yes, json_=context.json)
+        is_confirmed = bool(target) and confirm_replacement(file, yes=yes, json_=context.json)
         with manager_link(context.location.managers, context.timeout_s) as link:
             now = read_time_for_saving(link, context.timeout_s)
         with context.open() as kv, counter("{:,} keys exported", of_output=not target) as show:
@@ -83,6 +82,8 @@ def export(ctx: click.Context, /, file: str, prefix: str, yes: bool, **options: 
                 keys = keys + starts_key(record)
                 show(keys)
         if target:
+            if not is_confirmed:  # the file may have appeared meanwhile
+                confirm_replacement(file, yes=yes, json_=context.json)
             target.commit()
         sys.stdout.flush()
     text = f"{counted(keys, 'key')} exported"
