@@ -72,7 +72,7 @@ def write_json(path, mapping):
 
 
 def command_line(name, *arguments):
-    return [sys.executable, "-P", "-m", f"zkv.cli.{name}", *map(str, arguments)]
+    return [sys.executable, "-P", "-m", f"zkv.cli.{name}", *map(str, arguments), *permissions(name, arguments)]
 
 
 def cli(name, *arguments, status=0):
@@ -100,7 +100,7 @@ def parse_json(text):
 def server(name, *arguments, stderr=subprocess.DEVNULL):
     """Run `zkv-manager` or `zkv-node` during the block, and yield its endpoint."""
     reading, writing = os.pipe()
-    line = command_line(name, *arguments, *permissions(name, arguments), "--ready-fd", writing)
+    line = command_line(name, *arguments, "--ready-fd", writing)
     with open(reading) as ready, subprocess.Popen(line, pass_fds=[writing], stderr=stderr) as process:
         os.close(writing)
         try:

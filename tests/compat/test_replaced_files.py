@@ -86,7 +86,7 @@ def test_servers_use_no_file_of_the_next_release(tmp_path, tmp_path_factory):
     shutil.copytree(ROOT / "zkv", site / "zkv")
     place = f"--run-dir={run_dir}"
     start = command("launch", "start", "--detach", "--nodes=2", "--replicas=2", "--shards=2", "--port=0", place)
-    subprocess.run([*start, *as_flags(STEADY)], env=environment(PYTHONPATH=str(site)), check=True)
+    subprocess.run([*start, "--insecure", *as_flags(STEADY)], env=environment(PYTHONPATH=str(site)), check=True)
     with ExitStack() as stack:
         stack.callback(succeed, "launch", "stop", place)
         manager = json.loads(succeed("launch", "status", "--json", place))["manager"]["endpoint"]

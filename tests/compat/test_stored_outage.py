@@ -57,6 +57,10 @@ def test_stale_copies_are_adopted_with_exact_contents(run_dir, has_manager_state
     for name in ["server2", "server3"] + ["manager"] * (not has_manager_state):
         shutil.rmtree(run_dir / "data" / name)
     manager = start(run_dir, status=3)
+    if not has_manager_state:
+        for node in status_of(manager)["unheard"]:
+            succeed("admin", "declare-dead", node["name"], "--yes", "--manager", manager)
+        eventually(lambda: status_of(manager)["lost_shards"], "the shards are lost")
     succeed("admin", "adopt-shards", "--all-lost", "--yes", "--manager", manager)
     with Client(manager, WAIT_S) as kv:
         outage_data.check(kv)

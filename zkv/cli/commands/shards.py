@@ -143,6 +143,8 @@ def reset_shards(
         starting = status["starting_nodes"]
         lost = lost_shards(current, starting)
         wait = f": wait for {join_names(starting)} to start" if starting else ""
+        if status.get("unheard"):
+            wait = ", but the manager waits for nodes that may have newer data: see `zkv status`"
         numbers = lost if all_lost else _parse_shards(shards)
         out_of_range = [number for number in numbers if number >= len(current.shards)]
         if out_of_range:
