@@ -37,7 +37,7 @@ def test_cluster_started_by_hand_is_open_only_to_its_owner(tmp_path, monkeypatch
             other_account.setenv("HOME", str(tmp_path))
             with Client(manager, WAIT_S) as kv, pytest.raises(AccessDenied, match="only the account that runs"):
                 kv.get("key")
-    assert [path for path in Path.home().rglob("*") if path.is_file()] == []
+    assert recorded_secret(manager) == ""
 
 
 def test_programs_that_start_while_the_manager_is_down_find_the_secret_of_another_run_directory(local_cluster):

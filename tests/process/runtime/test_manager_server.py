@@ -179,6 +179,7 @@ def test_damaged_or_deleted_state_is_recovered_from_nodes() -> None:
                 state.write_bytes(left)
             os.kill(pid, signal.SIGKILL)
             cluster.restart_manager()
+        cluster.wait_healthy()  # a node that dies before it has shown its map needs an operator
         cluster.kill("server2")
         status = cluster.wait_healthy()
         assert status["cluster"] == before
