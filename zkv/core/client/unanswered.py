@@ -117,9 +117,8 @@ class Unanswered:
     def fail_unavailable(self, calls: Iterable[Call]) -> None:
         """Fail the operations on unavailable shards.
 
-        A write that is in doubt keeps waiting for a withheld shard, which is one that the operator's placement assigns
-        to no node although its replicas keep the data. The node's refusal is usually on its way, and otherwise the node
-        can tell the outcome once it serves the shard again.
+        A write that is in doubt keeps waiting if the shard's data is kept, because a node can tell the outcome once it
+        serves the shard again.
         """
         unavailable = self.unavailable
         if not unavailable:
@@ -130,7 +129,7 @@ class Unanswered:
             lost = [index for index in batch.open_indices() if batch.shards[index] in unavailable]
             in_doubt = failure_outcome.in_doubt(batch, in_flight)
             batch_shards = batch.shards
-            lost = [at for at in lost if not (at in in_doubt and self.state.map.shards[batch_shards[at]].withheld)]
+            lost = [at for at in lost if not (at in in_doubt and self._is_kept(batch_shards[at]))]
             self._fail_indices(
                 batch,
                 lost,
@@ -146,6 +145,12 @@ class Unanswered:
                     link.small_ops[kind] = kept
                 else:
                     del link.small_ops[kind]
+
+    def _is_kept(self, shard: int) -> bool:
+        """Return whether an unavailable shard is only withheld by the operator's placement, or has a copy on disk."""
+        entry = self.state.map.shards[shard]
+        members = self.state.map.members
+        return entry.withheld or any(members[boot].disk for boot in entry.replicas)
 
     def _without_unavailable(self, queued: OpQueue) -> OpQueue:
         """Fail the queued operations on unavailable shards, and return a queue of the others."""

@@ -195,6 +195,25 @@ def test_map_pull_for_lost_shard_is_repeated_after_backoff() -> None:
     assert failure_of(call).kind == calls.UNAVAILABLE
 
 
+def test_write_in_doubt_waits_for_a_shard_that_is_on_disk() -> None:
+    harness = ClientHarness()
+    in_doubt = harness.put(S)
+    harness.request()
+    stopped = map_of((A,), (C,), 2, a=DEAD)
+    stopped.members[A] = stopped.members[A]._replace(disk=True)
+    harness.send_map(stopped)
+    unsent = harness.put(S)
+    harness.wait(PULL_MS)
+    harness.send_map(stopped)
+    assert (failure_of(unsent).kind, failure_of(unsent).unknown) == (calls.UNAVAILABLE, False)
+    assert not in_doubt.done
+    harness.send_map(map_of((B,), (C,), 3, a=DEAD))
+    harness.wait(BACKOFF_MAX_MS)
+    harness.reply(harness.request(), [5])
+    assert in_doubt.done
+    assert not in_doubt.failures
+
+
 def test_call_on_withheld_shard_fails_as_unavailable() -> None:
     harness = ClientHarness()
     call = harness.put(S)
