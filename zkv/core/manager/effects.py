@@ -1,7 +1,8 @@
 """The effects that the manager asks its runtime to perform, and the state that the runtime stores for it.
 
 Order matters: a `Persist` or an `OperatorEvent` is durable before any later effect leaves the process (SAFETY 1). If
-the process crashes between two effects, no peer has learned anything that the next manager does not know.
+the process crashes between two effects, no peer has learned anything that the next manager does not know. Only a
+new anchor and the events in `event_log.OBSERVATIONS` may be stored later, because no message depends on them.
 """
 
 from __future__ import annotations

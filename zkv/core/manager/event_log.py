@@ -57,6 +57,10 @@ KINDS: Final = frozenset(
         "resumed",  # a stall has ended
     )
 )
+OBSERVATIONS: Final = frozenset(
+    ("stall", "resumed", "healed", "suspect", "doubt", "disk", "memory", "full", "protocol")
+)
+"""The kinds that acknowledge nothing. Other effects need not wait until such an event is stored."""
 EVENTS_KEPT: Final = 10_000
 """Number of events kept, both in memory and in the state store."""
 CLIENT_EVENTS_BURST: Final = 100
@@ -84,6 +88,8 @@ class EventLog:
         self._kept: deque[OperatorEvent] = deque(stored, maxlen=EVENTS_KEPT)
         self.last = self._kept[-1].number if self._kept else 0
         """Number of the newest event."""
+        self.last_stored: int | None = None
+        """Number of the newest durable event. A runtime sets this if its replies do not wait for `OBSERVATIONS`."""
         self.last_ms = {event.kind: event.time_ms for event in self._kept}
         """The time of the newest event of each kind."""
         self._pending: list[OperatorEvent] = []
@@ -106,6 +112,11 @@ class EventLog:
     def of_kinds(self, kinds: Container[str]) -> list[OperatorEvent]:
         """Return the events of some kinds, oldest first."""
         return [event for event in self._kept if event.kind in kinds]
+
+    def listing(self, number: int, limit: int) -> dict[str, Any]:
+        """Return the reply to the "events" command. It omits events whose numbers a crash could give to others."""
+        last = self.last if self.last_stored is None else self.last_stored
+        return {"events": [event for event in self.after(number, limit) if event["number"] <= last], "last": last}
 
     def after(self, number: int, limit: int) -> list[dict[str, Any]]:
         """Return up to `limit` events that follow event `number`, in the format of the "events" command."""

@@ -34,6 +34,7 @@ from zkv.runtime.manager.event_levels import level_of
 from zkv.runtime.manager.placement_file import PlacementFile
 from zkv.runtime.manager.probes import ProbeSockets
 from zkv.runtime.manager.state_ownership import ElectedOwnership, SoleOwnership, StateUnwritable, StepInput
+from zkv.runtime.node.background_log import logging_in_background
 from zkv.runtime.own_address import own_host
 from zkv.runtime.parent_process import parent_is_gone, random_id
 from zkv.runtime.signals import Termination
@@ -70,7 +71,8 @@ def run(config: ManagerConfig) -> None:
             try:
                 server = _ManagerServer(config, given, is_started_by_hand=is_started_by_hand)
                 config = replace(config, bind=server.endpoint, ready_fd=None)
-                server.serve(termination)
+                with logging_in_background():
+                    server.serve(termination)
             except StateUnwritable as error:
                 trouble = str(error)
             else:
@@ -234,9 +236,7 @@ class _ManagerServer:
 
     def _wait(self, ownership: SoleOwnership | ElectedOwnership, signal_fd: int, timeout_ms: float) -> set[Any]:
         """Wait until a socket or descriptor is ready, and return those that are."""
-        sources: list[Any] = [self._router, self._listeners.zap_socket, self._maps, signal_fd]
-        if ownership.fd is not None:
-            sources.append(ownership.fd)
+        sources: list[Any] = [self._router, self._listeners.zap_socket, self._maps, signal_fd, ownership.fd]
         if not (ownership.manager and ownership.manager.defers_heartbeats):
             sources.append(self._heartbeats)
         polled = [(source, READABLE) for source in sources]

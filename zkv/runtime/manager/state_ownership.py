@@ -7,10 +7,12 @@ durable (SAFETY 1).
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 from zkv.core.manager.effects import Effect, OperatorEvent, Persist, StoredState
+from zkv.core.manager.event_log import OBSERVATIONS
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.state.election import StoreRead
 from zkv.core.manager.state.leadership import Leadership
@@ -18,6 +20,7 @@ from zkv.core.manager.state.pages import DamagedState, Pages, StatePages
 from zkv.core.settings import ClusterSettings
 from zkv.errors import ZkvError
 from zkv.runtime.files.disk_watchdog import DiskWatchdog
+from zkv.runtime.manager.state_writer import StateWriter
 from zkv.runtime.manager.stores.interface import StoreUnavailable
 from zkv.runtime.manager.stores.shared import open_shared_store
 from zkv.runtime.manager.stores.sqlite import Sqlite
@@ -47,11 +50,11 @@ class StateUnwritable(ZkvError):
     """The state of an existing cluster cannot be written, most likely because the disk is full."""
 
 
-def _must_be_stored(effect: Effect) -> bool:
-    """Return whether the manager must stop if it cannot store an effect. No message depends on the clock's anchor."""
+def _must_be_stored_first(effect: Effect) -> bool:
+    """Return whether later effects must wait for this one. No message depends on the anchor or on an observation."""
     if isinstance(effect, Persist):
         return effect != Persist(None, anchor=effect.anchor)
-    return isinstance(effect, OperatorEvent)
+    return isinstance(effect, OperatorEvent) and effect.kind not in OBSERVATIONS
 
 
 class SoleOwnership:
@@ -59,21 +62,23 @@ class SoleOwnership:
     `Sqlite`.
     """
 
-    fd = None
-    """The descriptor that the event loop polls for store replies. There is none, because writes are synchronous."""
-
     def __init__(self, directory: str | None) -> None:
         self._store = Sqlite.sound(directory)
-        self._version, pages = self._store.read()
+        _, pages = self._store.read()
         self._pages = StatePages(pages)
         self.ports = [int(port) for port in pages.get("ports", b"0 0").split()]
         """The heartbeat and map ports of the previous run. If they are reused, the nodes' sockets reconnect by
         themselves.
         """
         self._recorded_file_id = pages.get("file")
-        consequence = "nodes keep serving, but the manager replaces no failed node and admits no client while it waits"
+        consequence = "nodes keep serving, but the manager stops answering if it has a change to store"
         self._watchdog = DiskWatchdog(logger, f"the manager's state in {directory}", consequence)
         self._watchdog.start()
+        self._writer = StateWriter(self._store, self._watchdog)
+        self.fd = self._writer.fd
+        """The descriptor that the event loop polls for the end of a write."""
+        stored = self._pages.stored
+        self._inherited_event = stored.events[-1].number if stored and stored.events else 0
 
     def begin(self, create_manager: ManagerFactory, ports: list[int], now_ms: float) -> None:
         if ports != self.ports:
@@ -93,31 +98,41 @@ class SoleOwnership:
         return self._pages.stored
 
     def step(self, inputs: StepInput, ready: Container[int]) -> list[Effect]:
-        """Step the core, store its changes, and return its effects. Raises StateUnwritable."""
-        self.core.slow_disk_ms = self._watchdog.slow_ms
-        effects = self.core.step(*inputs)
-        pages = self._pages.write(effects)
-        if pages:
-            try:
-                self._write(pages)
-            except StateUnwritable as error:
-                if any(map(_must_be_stored, effects)):
-                    raise
-                logger.warning("%s", error)
+        """Step the core, store its changes, and return its effects. Raises StateUnwritable.
+
+        It waits for the disk only if the effects depend on the changes, so a stalled disk alone locks no client out.
+        """
+        writer = self._writer
+        with self._explaining_failure():
+            if self.fd in ready:
+                writer.finish()
+            self.core.slow_disk_ms = self._watchdog.slow_ms
+            self.core.log.last_stored = writer.stored_event or self._inherited_event
+            effects = self.core.step(*inputs)
+            events = (effect.number for effect in effects if isinstance(effect, OperatorEvent))
+            writer.add(self._pages.write(effects), max(events, default=0))
+            if any(map(_must_be_stored_first, effects)):
+                writer.flush()
+            else:
+                writer.start()
         return effects
 
     def _write(self, pages: Pages) -> None:
+        self._writer.add(pages)
+        with self._explaining_failure():
+            self._writer.flush()
+
+    @contextmanager
+    def _explaining_failure(self) -> Iterator[None]:
         try:
-            with self._watchdog.event_loop:
-                version = self._store.swap(self._version, pages)
+            yield
         except StoreUnavailable as error:
             if self._pages.stored is None:
                 raise
             raise StateUnwritable(str(error)) from error
-        assert version is not None, "the file lock excludes other writers"
-        self._version = version
 
     def close(self) -> None:
+        self._writer.close()
         self._watchdog.close()
         self._store.close()
 

@@ -307,7 +307,7 @@ def _events(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     limit = args.get("limit", MOVES_SHOWN)
     if not all(type(number) is int and number >= 0 for number in (after, limit)):
         raise CommandRefused("after and limit must be non-negative integers")
-    return {"events": state.log.after(after, limit), "last": state.log.last}
+    return state.log.listing(after, limit)
 
 
 VERBS: Final[Mapping[str, Callable[[ClusterState, Mapping[str, Any]], dict[str, Any]]]] = {

@@ -49,7 +49,7 @@ class Sqlite:
     """The store in `directory`, which is created if necessary. If `directory` is None, the store is in memory.
 
     Raises SettingError if another manager holds it, DamagedState if its content is invalid, and UsageError if it
-    cannot be opened or has an unknown format.
+    cannot be opened or has an unknown format. Any thread may use it, but only one at a time.
     """
 
     def __init__(self, directory: str | Path | None) -> None:
@@ -60,7 +60,7 @@ class Sqlite:
             if directory is not None:
                 make_directory(Path(directory))
                 release_kept_space(Path(directory))
-            self._db = sqlite3.connect(self._path, isolation_level=None, timeout=0.0)
+            self._db = sqlite3.connect(self._path, isolation_level=None, timeout=0.0, check_same_thread=False)
         except (OSError, sqlite3.Error) as error:
             why = getattr(error, "strerror", None) or error
             if isinstance(error, FileExistsError | NotADirectoryError):
