@@ -106,6 +106,8 @@ class Overflow:
         """
         self.spillable_bytes = 0
         """The memory that spilling all of them would free."""
+        self.appending_bytes = 0
+        """The memory of the values that become spillable when the appends in progress have been written."""
         self._pinned: Counter[Name] = Counter()
         """Key -> the number of requests that need its value to stay in memory."""
         self.is_behind = False

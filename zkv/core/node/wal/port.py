@@ -20,6 +20,7 @@ from zkv.core.node.entries import WalLocation, is_tombstone
 from zkv.core.node.manager_link import ManagerLink
 from zkv.core.node.pacing import UpkeepPace
 from zkv.core.node.state import NodeState
+from zkv.core.node.storage.overflow import spillable_bytes_in
 from zkv.core.node.storage.stale_copies import StaleCopy
 from zkv.core.node.storage.wal_records import (
     COPIED,
@@ -51,6 +52,8 @@ class Append(NamedTuple):
     records: Sequence[WalRecord]
     ending: Sequence[StaleCopy]
     """The stale copies that end in this append, unless an earlier one has ended them."""
+    spillable_bytes: int = 0
+    """Its share of `Overflow.appending_bytes`."""
 
 
 class WalPort:
@@ -272,7 +275,10 @@ class WalPort:
         if not self.state.wal.records:
             return None
         records = self.state.wal.take()
-        return Append(pack_records(records), records, self._open_ends())
+        overflow = self.state.storage.overflow
+        spillable_bytes = spillable_bytes_in(records) if overflow.max_bytes else 0
+        overflow.appending_bytes += spillable_bytes
+        return Append(pack_records(records), records, self._open_ends(), spillable_bytes)
 
     def _open_ends(self) -> Sequence[StaleCopy]:
         stale = self.state.storage.stale
@@ -281,6 +287,7 @@ class WalPort:
     def on_appended(self, append: Append, location: tuple[int, int] | None) -> None:
         """Record the (segment, offset) of an append, or None if it was dropped. Report the appends in their order."""
         storage = self.state.storage
+        storage.overflow.appending_bytes -= append.spillable_bytes
         if location is None:
             storage.unlogged.add(append.records)
             storage.stale.on_dropped()
