@@ -274,8 +274,8 @@ def test_wal_damage_is_detected_after_extent_file_is_lost(tmp_path: Path, damage
         with closing(WalWriter(tmp_path)) as log:
             log.begin(b"a summary of some length")
     (tmp_path / "extent").unlink()
-    with closing(WalWriter(tmp_path)) as log:
-        assert len([*log.records()]) == 2
+    with closing(WalWriter(tmp_path)) as log, pytest.raises(WalDamaged, match="extent"):
+        list(log.records())  # without that file, nothing shows whether the last segments are missing
     damage(tmp_path / "00000001.wal")
     with closing(WalWriter(tmp_path)) as log, pytest.raises(WalDamaged):
         list(log.records())

@@ -271,7 +271,7 @@ def test_cluster_serves_without_manager(local_cluster: Make, duration_s: float) 
 
 def test_client_without_a_subscription_finds_the_new_primary(local_cluster: Make) -> None:
     """The client receives no shard map broadcasts, so after an unanswered request it asks the manager and retries."""
-    cluster = local_cluster(nodes=3, replicas=3, shards=16, **STEADY)
+    cluster = local_cluster(nodes=3, replicas=3, shards=16, min_in_sync=1, **STEADY)
     with cluster.client(subscribe=False, timeout_s=WAIT_S) as kv:
         first = kv.put("key1", "value1")
         cluster.kill(first.server)

@@ -65,4 +65,4 @@ def test_cluster_fails_over_and_restarts_without_linux_calls_and_proc(tmp_path):
     command = [*WITHOUT_PROC, sys.executable, "-c", PROGRAM, str(tmp_path / "data")]
     with tempfile.TemporaryDirectory(dir="/tmp") as short:  # without /proc, the path of a socket must be short
         done = subprocess.run(command, env=env | {"TMPDIR": short}, capture_output=True, text=True, timeout=4 * WAIT_S)
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
