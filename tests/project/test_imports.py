@@ -78,7 +78,7 @@ def late_imports(module):
 ONLY_AT_START = {
     "cli.client": "commands",
     "cli.commands.remote_options": "build_remote memory_limit_for",
-    "cli.commands.start": "start _resolve_remote",
+    "cli.commands.start": "start _check_no_remote_data _resolve_remote",
     "cli.common.options": "_expanded",
     "cli.manager": "_check_etcd_password",
     "cli.web": "_launcher_token",

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.process.support import WAIT_S, eventually, run
+from tests.process.support import WAIT_S, eventually, run, succeed
 from tests.support.load import loaded
 from tests.support.processes import Children
 from tests.support.services import QUICK_ETCD, missing, start_etcd
@@ -66,6 +66,7 @@ def test_cluster_survives_wiped_etcd_and_loss_of_leader_and_most_nodes(namespace
             "the map is recovered from the nodes",
         )
         cluster.settle()
+        succeed("admin", "set", "--min-in-sync=1", "--yes", f"--manager={cluster.managers}")  # one node will be left
         time.sleep(1)  # the standbys must first observe a write of the leader
         for name in {cluster.leader(), *(f"server{number}" for number in (1, 2, 3, 4))} - {kv.locate("key")}:
             cluster.strike(name, "killed")
