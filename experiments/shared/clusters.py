@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from zkv import LocalCluster
 
-UNSYNCED: Final[dict[str, Any]] = {"durability": "process", "insecure": True}
+UNSYNCED: Final[dict[str, Any]] = {"durability": "process", "secure": False}
 """The options of a cluster that logs each write and syncs once a second, like Redis with `appendfsync everysec`."""
 
 
@@ -18,6 +18,6 @@ def stored_cluster(nodes: int, replicas: int, *, secret: bool = False, **options
     """Run a cluster on a temporary data directory, by default with each write on disk. Only `secret` encrypts."""
     with (
         TemporaryDirectory(prefix="zkv-experiment-") as data_dir,
-        LocalCluster(nodes, replicas, data_dir=data_dir, insecure=not secret, **options) as cluster,
+        LocalCluster(nodes, replicas, data_dir=data_dir, secure=secret, **options) as cluster,
     ):
         yield cluster

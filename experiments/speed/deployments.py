@@ -35,7 +35,7 @@ DEPLOYMENTS: Final[dict[str, dict[str, Any]]] = {
     "reference": {},
     "memory": {"data_dir": None},
     "process": {"durability": "process"},
-    "secret": {"insecure": False},
+    "secret": {"secure": True},
     "one node": {"nodes": 1, "replicas": 1},
 }
 
@@ -50,7 +50,7 @@ def main(rounds: int) -> None:
     with ExitStack() as stack:
         for name, changes in DEPLOYMENTS.items():
             home = stack.enter_context(tempfile.TemporaryDirectory(prefix="zkv-deployments-"))
-            options: dict[str, Any] = {"nodes": 3, "replicas": 3, "data_dir": home, "insecure": True, **changes}
+            options: dict[str, Any] = {"nodes": 3, "replicas": 3, "data_dir": home, "secure": False, **changes}
             clients[name] = stack.enter_context(stack.enter_context(LocalCluster(**options)).client(timeout_s=30))
             clients[name].mput(ITEMS)
         etcd = etcd_servers.start_etcd(stack)  # last, because gRPC's threads make it unsafe to start further processes

@@ -5,7 +5,7 @@ that can be changed. Its variable is meant to stay set, and must not undo `zkv a
 therefore records the values that managers were given, and the variable applies a `LIVE` setting only if its value
 differs from that record. A state may lack that record, for example if it was recovered from the nodes.
 
-A given `min_in_sync` needs no `--amend` if none has been chosen or given before, as in a cluster of an earlier release.
+A given `min_in_sync` needs no `--amend` if none has been chosen or given before.
 
 A process amends a setting only until it has seen its value stored. In a rolling restart, a standby that still has the
 former values therefore does not bring them back when it takes over.
