@@ -39,5 +39,5 @@ def test_secret_of_another_user_is_refused_with_the_user_that_must_own_it(tmp_pa
     secret = str(tmp_path / "secret")
     write_secrets(secret, [Secret.new()], replace=False)
     monkeypatch.setattr("zkv.runtime.transport.secret.open", refuse, raising=False)  # root can read any file
-    with pytest.raises(SettingError, match=f"user {os.geteuid()} "):
+    with pytest.raises(SettingError, match=f"user {os.geteuid()}, give"):
         read_secrets(secret)
