@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.every_commit]
 def back_up_and_dump(cluster, directory):
     """Return the exit statuses of both commands."""
     backup = "backup", f"--backup-dir={directory}", "--backup-every=1h", "--backup-keep=1", "--once"
-    commands = backup, ("dump", str(directory / "dump.zkv"))
+    commands = backup, ("dump", str(directory / "dump.zkv"), "--yes")
     return [run("admin", *words, f"--manager={cluster.local.manager}").returncode for words in commands]
 
 

@@ -92,7 +92,8 @@ def test_backup_is_private_has_all_namespaces_and_can_be_loaded(cluster, tmp_pat
 
 def test_secret_of_a_user_is_refused_because_its_backup_would_be_partial(cluster, tmp_path):
     secret = cluster.add_user("reader", read="shop")
-    assert back_up(cluster, f"--backup-dir={tmp_path}", f"--secret={secret}").returncode == 77
+    flags = f"--manager={cluster.manager}", f"--backup-dir={tmp_path}", f"--secret={secret}"
+    assert run("admin", "backup", "--once", *flags).returncode == 77
     assert not contents_of(tmp_path)
 
 

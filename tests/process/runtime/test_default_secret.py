@@ -35,5 +35,5 @@ def test_servers_without_options_keep_data_behind_a_secret_across_a_restart(tmp_
             eventually(lambda: is_listening(port), "the manager listens")
             with Client(manager, WAIT_S) as kv:
                 assert kv.incr("starts") == starts
-            with Client(manager, WAIT_S, secret="") as stranger, pytest.raises(AccessDenied):
-                stranger.get("starts")
+            with Client(manager, WAIT_S, secret="") as without_secret, pytest.raises(AccessDenied):
+                without_secret.get("starts")

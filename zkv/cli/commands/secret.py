@@ -66,7 +66,7 @@ def client(file: str, read_only: bool) -> None:
     """
     from zkv.runtime.transport.secret import CLIENT, MEMBER, READER, one_line_of, read_secrets, write_secrets
 
-    source = _cluster_secret(f"client {file}")
+    source = _cluster_secret()
     role = READER if read_only else CLIENT
     derived = [secret.for_role(role) for secret in read_secrets(source, of_member=True)]
     if file == "-":
@@ -94,16 +94,16 @@ def token() -> None:
     """
     from zkv.launcher.services import derive_token
 
-    echo(derive_token(_cluster_secret("token")))
+    echo(derive_token(_cluster_secret()))
 
 
-def _cluster_secret(command: str) -> SecretSource:
+def _cluster_secret() -> SecretSource:
     """Return the secret that was given, or else that of the default cluster. Raises UsageError if there is none."""
     from zkv.runtime.client.discovery import find_secret
 
     source = find_secret("") or find_secret(resolve_manager(None))
     if not source:
-        raise UsageError(f"no cluster secret found: run zkv admin secret {command} --secret CLUSTER_SECRET")
+        raise UsageError("no cluster secret found: give its file with --secret")
     return source
 
 

@@ -203,7 +203,7 @@ class ClusterState:
         self.memory.update(self.roster.members, self.roster.load, self.roster.awake_ms)
         if not self.recovery.is_done or not self.map.version:
             return None
-        return self.balancing.relieve_nodes(self.map, self.settings, self.disks, self.health)
+        return self.balancing.relieve_nodes(self.map, self.shared_settings, self.disks, self.health)
 
     @property
     def has_changed_settings(self) -> bool:

@@ -1,6 +1,6 @@
 """Decides whether a cluster has a secret.
 
-A cluster gets one by default. That default is applied anew at each start, so running without a secret is never
+A cluster gets one by default. That default is applied again at each start, so running without a secret is never
 inherited. A secret that the user has asked for is inherited, until a start turns it off with `--no-secure`.
 """
 

@@ -244,7 +244,7 @@ def local_secret(manager: str) -> str:
             return str(cluster["secret"])
     try:
         return recorded_secret(manager)
-    except (OSError, SettingError):  # whoever connects reports a malformed address
+    except (OSError, SettingError):  # the connection reports a malformed address
         return ""
 
 
