@@ -131,6 +131,10 @@ def test_sole_replica_is_fenced_by_a_learner_after_its_full_disk_has_undone_a_co
     assert not run_seed(179913164745, parts=["disks", "transactions"]).failure
 
 
+def test_full_new_primary_may_refuse_the_retry_of_a_loaded_entry_that_was_never_committed() -> None:
+    assert not run_seed(179917797565, parts=["disks", "dumps", "transactions"]).failure
+
+
 def test_tokens_increase_if_a_lock_ends_early_because_clocks_have_drifted_apart_without_a_manager() -> None:
     assert not run_seed(179913768206, parts=["standbys", "recipes"]).failure
 

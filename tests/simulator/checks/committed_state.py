@@ -481,6 +481,10 @@ class CommitChecker:
                 "uncommitted-read", f"a call returned uncommitted version {version:#x} of shard {shard}: {what}"
             )
 
+    def was_discarded(self, shard: int, version: int) -> bool:
+        """Return whether a shard was activated without this version, which had not been committed."""
+        return version in self._discarded[shard]
+
     def check_committed(self, shard: int, version: int) -> None:
         """Check that a version that a node sent in a reply is committed."""
         if version in self._discarded[shard] or (

@@ -297,11 +297,14 @@ class DumpPart(Part):
         for load in self.loads:
             for put in load.puts:
                 puts[put.operation.key].append(put)
-        for rows in ledger.rows.values():
+        for shard, rows in ledger.rows.items():
             for version, row in rows.items():
                 if not _is_loaded(row.key) or row.value is None:
                     continue
                 made = [put for put in puts[row.key] if _may_have_written(put, row)]
+                # A new primary that lacks an uncommitted write may refuse its retry, for example because it is full.
+                if not self.sim.commit_checker.was_discarded(shard, version):
+                    made = [put for put in made if put.operation.outcome != NOT_DONE]
                 made = [put for put in made if put.operation.version == version] or made
                 if not any(self._expires_in_time(put, row) for put in made):
                     raise Violation("wrong-load", f"the loaded entry {row} matches none of the puts {made}")
@@ -321,4 +324,4 @@ def _is_loaded(key: str | bytes) -> bool:
 def _may_have_written(put: LoadedPut, row: LedgerRow) -> bool:
     """Return whether this put may have written the entry `row`."""
     operation = put.operation
-    return operation.outcome != NOT_DONE and operation.value == row.value and operation.start_ms <= row.seen_ms
+    return operation.value == row.value and operation.start_ms <= row.seen_ms
