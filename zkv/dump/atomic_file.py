@@ -1,8 +1,8 @@
 """Writes a file so that it appears either complete or not at all.
 
-The data goes to FILE.partial in the same directory. After an fsync that file is renamed to FILE, replacing any existing
-one. The writer holds a lock on FILE.partial, which the kernel releases however the writer exits. So FILE has one writer
-at a time, and a partial file left by a killed writer can safely be removed.
+The data goes to FILE.zkv-partial in the same directory. After an fsync that file is renamed to FILE, replacing any
+existing one. The writer holds a lock on the partial file, which the kernel releases however the writer exits. So FILE
+has one writer at a time, and a partial file left by a killed writer can safely be removed.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from zkv.runtime.files.atomic import sync_path
 from zkv.runtime.files.lock import LocksUnsupported, open_locked
 from zkv.runtime.system import sync_file
 
-SUFFIX: Final = ".partial"
+SUFFIX: Final = ".zkv-partial"
+"""A file with this suffix is removed without a question, so it must be one that no other program uses."""
 _EXIT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -84,7 +85,7 @@ class AtomicFile:
                 self._close()
 
     def _open_locked(self) -> int:
-        """Create and lock FILE.partial, and return its descriptor.
+        """Create and lock the partial file, and return its descriptor.
 
         A file that is already there is removed, because another account may own it or be able to read it.
         """

@@ -52,7 +52,7 @@ def fill_during_backup(cluster, disk, point):
     with ThreadPoolExecutor(1) as pool:
         backup = pool.submit(run, arguments, env=environment(), capture_output=True, timeout=2 * WAIT_S)
         with point.reached():
-            assert [*directory.glob("*.partial")]
+            assert [*directory.glob("*.zkv-partial")]
             disk.fill()
     assert backup.result().returncode == 3
     assert [file.name for file in directory.iterdir()] == [".zkv-backup.lock"]

@@ -67,7 +67,7 @@ def test_existing_file_is_replaced_only_after_confirmation(kv, file, commands):
 
 
 def test_file_is_private_even_if_it_or_a_partial_file_was_not(file, commands):
-    for path in file, file.with_suffix(".partial"):
+    for path in file, file.with_suffix(".zkv-partial"):
         path.touch()
         path.chmod(0o666)
     succeed(*commands[0])

@@ -84,7 +84,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 @pytest.fixture(autouse=True)
 def no_partial_file_is_left(tmp_path: Path) -> Iterator[None]:
     yield
-    assert not [*tmp_path.rglob("*.partial")]
+    assert not [*tmp_path.rglob("*.zkv-partial")]
 
 
 @pytest.fixture
@@ -455,7 +455,7 @@ def test_interrupted_dump_removes_partial_file_and_keeps_old_file(
     def interrupt_dump() -> str:
         cluster.pause("server1")  # so that the dump cannot finish
         try:
-            begun = (tmp_path / "file.zkv.partial").exists
+            begun = (tmp_path / "file.zkv.zkv-partial").exists
             options = "--yes", "--manager", cluster.manager, "--timeout=60"
             return run_interrupted(number, begun, "dump", str(file), *options)
         finally:

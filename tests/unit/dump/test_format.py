@@ -445,7 +445,7 @@ def test_atomic_file_appears_on_commit(tmp_path: Path) -> None:
     path = tmp_path / "file"
     with AtomicFile(path) as file:
         file.write(b"new")
-        assert [entry.name for entry in tmp_path.iterdir()] == ["file.partial"]
+        assert [entry.name for entry in tmp_path.iterdir()] == ["file.zkv-partial"]
         file.commit()
     assert [entry.name for entry in tmp_path.iterdir()] == ["file"]
     assert path.read_bytes() == b"new"
@@ -464,6 +464,14 @@ def test_atomic_file_keeps_old_content_when_interrupted(tmp_path: Path) -> None:
         file.write(b"new")
         file.commit()
     assert path.read_bytes() == b"new"
+
+
+def test_atomic_file_leaves_the_partial_file_of_another_program(tmp_path: Path) -> None:
+    download = tmp_path / "file.partial"
+    download.write_bytes(b"half a download")
+    with AtomicFile(tmp_path / "file") as file:
+        file.commit()
+    assert download.read_bytes() == b"half a download"
 
 
 def test_atomic_file_refuses_second_writer(tmp_path: Path) -> None:
@@ -486,7 +494,7 @@ def test_atomic_file_replaces_partial_file_of_killed_writer(tmp_path: Path) -> N
     )
     done = subprocess.run([sys.executable, "-c", script, str(path)], check=False)
     assert done.returncode == -9
-    assert [file.name for file in tmp_path.iterdir()] == ["file.partial"]
+    assert [file.name for file in tmp_path.iterdir()] == ["file.zkv-partial"]
     with AtomicFile(path) as file:
         file.write(b"new")
         file.commit()
