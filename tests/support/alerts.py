@@ -6,6 +6,7 @@ import subprocess
 import tempfile
 import time
 from pathlib import Path
+from urllib.parse import urljoin
 from urllib.request import urlopen
 
 import yaml
@@ -61,7 +62,7 @@ class Alerts:
     def scrape(self):
         """Return the samples that the rules use, by series."""
         try:
-            with urlopen(self.url + "metrics", timeout=WAIT_S) as reply:
+            with urlopen(urljoin(self.url, "metrics"), timeout=WAIT_S) as reply:
                 samples = [line.rpartition(" ") for line in reply.read().decode().splitlines()]
         except OSError:
             return {"up": 0}
