@@ -54,7 +54,8 @@ def admit(roster: Roster, boot: int, request: Join) -> None:
         )
     joining = _member_from(boot, request)
     if known is not None:
-        roster.set_disk(boot, joining.disk)  # its WAL may have failed or been rewritten (SAFETY 35)
+        # Its WAL may have failed or been rewritten (SAFETY 35).
+        roster.declare_disk(boot, joining.disk, request.sent_ms or 0.0)
         return
     _retire_formers(roster, joining)
     if roster.formed and request.member:

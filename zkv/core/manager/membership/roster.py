@@ -143,6 +143,8 @@ class Roster:
         self._neighbours: dict[int, set[int]] = {}
         """By member, the members that share a shard with it in the map with `_neighbours_version`."""
         self._neighbours_version = -1
+        self._declared_ms: dict[int, float] = {}
+        """By member, its clock in the newest JOIN that has arrived."""
         self._unseen_drains: dict[int, _UnseenDrain] = {}
         self._retired: dict[int, None] = {}
         """Boot ids that must not join again because they were proven dead or drained, oldest first."""
@@ -270,6 +272,12 @@ class Roster:
         self._detector.watch(boot)
         self._detector.record_frame(boot, heartbeat=False)
         self._readmit(self.members[boot], "is alive, although it was reported dead")
+
+    def declare_disk(self, boot: int, disk: bool, sent_ms: float) -> None:
+        """Apply what a member's JOIN says about its WAL, unless a later JOIN has overtaken it (SAFETY 70)."""
+        if sent_ms >= self._declared_ms.get(boot, sent_ms):
+            self._declared_ms[boot] = sent_ms
+            self.set_disk(boot, disk)
 
     def set_disk(self, boot: int, disk: bool) -> None:
         """Record whether a member has a working WAL."""
@@ -412,7 +420,7 @@ class Roster:
         self._suspected.discard(boot)
         self.forced.discard(boot)
         self.probes.forget(boot)
-        for table in (self._returned_ms, self._probation_ms, self.load):
+        for table in (self._returned_ms, self._probation_ms, self._declared_ms, self.load):
             table.pop(boot, None)
 
     # --- evaluation ---------------------------------------------------------------------------------------------------

@@ -251,3 +251,17 @@ def test_pair_is_not_separated_while_one_node_has_never_sent_a_heartbeat() -> No
         epoch 2 on A, waits for B
         B is down
     """)
+
+
+def test_join_that_a_later_one_has_overtaken_does_not_list_a_failed_disk_again() -> None:
+    harness = ManagerHarness()
+
+    def is_listed_after(disk, sent_ms):
+        body = {"name": "A", "endpoint": "tcp://A:1", "version": harness.release, "disk": disk, "sent_ms": sent_ms}
+        harness.request(wire.JOIN, "A", body)
+        return harness.manager.roster.members[boot_of("A")].disk
+
+    assert is_listed_after(True, 100.0)
+    assert not is_listed_after(None, 300.0)
+    assert not is_listed_after(True, 200.0)
+    assert is_listed_after(True, 400.0)
