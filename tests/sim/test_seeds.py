@@ -135,6 +135,14 @@ def test_full_new_primary_may_refuse_the_retry_of_a_loaded_entry_that_was_never_
     assert not run_seed(179917797565, parts=["disks", "dumps", "transactions"]).failure
 
 
+def test_failed_disk_does_not_count_again_because_of_a_late_join() -> None:
+    assert not run_seed(179918128691, parts=["disks", "limiters", "transactions"]).failure
+
+
+def test_policy_may_be_lost_if_all_disks_that_had_room_for_it_are_restored() -> None:
+    assert not run_seed(179918128605, parts=["disks", "loads", "quotas", "cached"]).failure
+
+
 def test_tokens_increase_if_a_lock_ends_early_because_clocks_have_drifted_apart_without_a_manager() -> None:
     assert not run_seed(179913768206, parts=["standbys", "recipes"]).failure
 

@@ -89,11 +89,13 @@ class QuotaCluster(OperatedCluster):
         return sum(self.sizes(name).values())
 
     def start_node(self, name: str) -> NodeProcess:
-        """Start a node. It is no longer a witness of a change that a restore or a power failure took from its WAL."""
+        """Start a node. It is no longer a witness of a change that it had not logged, or that its WAL has lost."""
         drive = (self.drives or {}).get(name)
         is_damaged = name in self.torn or (drive is not None and drive.is_restored)
+        previous = self.nodes.get(name)
+        was_behind = previous is not None and previous.wal is not None and not previous.wal.has_logged_all
         node = super().start_node(name)
-        if is_damaged and node.core.state.quotas.table.version < self._confirmed_version:
+        if (is_damaged or was_behind) and node.core.state.quotas.table.version < self._confirmed_version:
             self.witnesses["policies"].discard(name)
         return node
 
