@@ -75,7 +75,7 @@ class Zkv:
         file.unlink()
 
     def flush(self) -> None:
-        self._kv.flush()
+        self._kv.flush("")
 
     def free(self) -> None:
         self._kv.delete(SCORES)

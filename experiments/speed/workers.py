@@ -89,7 +89,7 @@ def zkv_turn(children: Children, kv: Client, arguments: str, jobs: int, has_read
     if has_failures:  # each dead letter needs a new process
         jobs = max(10, jobs // 5)
     values = values_of(jobs, has_failures)
-    kv.flush()
+    kv.flush("")
     kv.queue("jobs").put_many(values)
     command = f"zkv worker empty_jobs:{arguments} --queue jobs --tries 1 --manager {kv.manager}"
     rate = jobs_per_s(children, command, jobs, kv.get if has_reader else None)
@@ -126,7 +126,7 @@ def count_cost_of_failures(children: Children, kv: Client, jobs: int) -> None:
     (children.directory / "without_budget.py").write_text(WITHOUT_BUDGET)
     for function, (value, tries) in product(("plain", "awaiting --concurrency 100"), FAILURES):
         for program in ("zkv", "without_budget") if tries > 1 else ("zkv",):
-            kv.flush()
+            kv.flush("")
             kv.queue("jobs").put_many([value if number % 10 == 0 else "" for number in range(jobs)])
             options = f"--queue jobs --tries {tries} --backoff 0 --manager {kv.manager}"
             cost = cost_of_turn(children, f"{program} worker empty_jobs:{function} {options}")

@@ -38,7 +38,7 @@ def cluster():
 @pytest.fixture
 def jobs(cluster):
     with cluster.client(timeout_s=WAIT_S) as kv:
-        kv.flush()
+        kv.flush("")
         yield kv.queue("jobs")
 
 

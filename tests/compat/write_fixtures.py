@@ -174,7 +174,7 @@ def write_tenants(target, scratch):
             with cluster.client(namespace="lost") as lost:
                 lost.mput(dict.fromkeys(map(str, range(2000)), 1))
                 cli(*backup, *scheduled)  # the loss that follows protects this one
-                lost.flush()
+                lost.flush("")
             for options in (scheduled, scheduled, ()):
                 cli(*backup, *options)
         facts = {"namespaces": cli_json("admin", "namespace", "list", *flags)}

@@ -191,6 +191,6 @@ async def test_freeing_collections_needs_fewer_calls_than_loading_them(part, mon
         return meter.counts["node_calls"]
 
     for kind, load in LOADS.items():
-        loading, freeing = await node_calls(load(part.kv)), await node_calls(part.kv.flush())
+        loading, freeing = await node_calls(load(part.kv)), await node_calls(part.kv.flush(""))
         assert not any(node.core.state.storage.store.collections.members.count() for node in part.sim.nodes.values())
         assert freeing < loading, kind

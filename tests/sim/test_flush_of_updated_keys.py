@@ -283,7 +283,7 @@ async def test_flush_that_a_primary_has_closed_keeps_what_it_cannot_judge_and_fa
         await finish(kv, flush)
     assert sorted(await kv.keys()) == ["put", "updated"]
     monkeypatch.undo()
-    assert await kv.flush() == 2
+    assert await kv.flush("") == 2
 
 
 @on_three_nodes

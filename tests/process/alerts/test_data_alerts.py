@@ -38,7 +38,7 @@ def test_quota_and_memory_have_separate_alerts_that_stay_without_traffic(watched
         with pytest.raises(OutOfMemory):
             fill(orders, 1)
         alerts.expect("ZkvWritesRefused")
-        orders.flush()
+        orders.flush("")
         alerts.expect()
 
 
@@ -62,7 +62,7 @@ def test_full_node_raises_an_alert_only_for_data_that_it_cannot_free(watched, tm
                 for batch in range(1000):
                     kv.mput({f"small{batch}/{number}": bytes(200) for number in range(100)})
             alerts.expect("ZkvWritesRefused")
-        kv.flush()
+        kv.flush("")
         alerts.expect()
 
 
@@ -127,7 +127,7 @@ def test_backups_from_a_new_host_each_time_are_one_schedule(watched, tmp_path):
         alerts.expect("ZkvBackupFailed")
         directory.unlink()
         away.rename(directory)
-        kv.flush()
+        kv.flush("")
     assert back_up("pod4") == 0
     alerts.expect("ZkvBackupShrank")
     next(directory.glob("*.protected")).with_suffix("").unlink()

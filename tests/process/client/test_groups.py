@@ -37,7 +37,7 @@ def shared(nothing_is_left):
 def kv(shared):
     with shared.client(timeout_s=WAIT_S) as client:
         yield client
-        client.flush()
+        client.flush("")
 
 
 def values(group):
@@ -78,7 +78,7 @@ def test_user_that_may_only_read_sees_groups_and_changes_none(shared):
         for call in (group.take, group.delete, events.keep_unhandled, lambda: events.group("new")):
             with pytest.raises(AccessDenied):
                 call()
-        owner.flush()
+        owner.flush("")
 
 
 # --- missing groups ---------------------------------------------------------------------------------------------------

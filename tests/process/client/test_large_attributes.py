@@ -44,7 +44,7 @@ def reader(cluster, request):
     """A client whose options differ from those of `kv`, so that the two do not share a connection."""
     with cluster.client(timeout_s=WAIT_S, namespace=f"n{id(request)}", subscribe=False) as reader:
         yield reader
-        reader.flush()
+        reader.flush("")
 
 
 @pytest.fixture

@@ -61,7 +61,7 @@ def test_pages_of_keys_continue_one_scan_and_repeat_no_key(shop, monkeypatch):
         listed += page
     assert sorted(listed) == sorted(items)
     assert len(ids) == 1
-    shop.flush()
+    shop.flush("")
 
 
 def test_listing_returns_empty_pages_while_the_node_sorts(shop, monkeypatch):
@@ -73,7 +73,7 @@ def test_listing_returns_empty_pages_while_the_node_sorts(shop, monkeypatch):
         page, cursor = shop.keys_page(cursor=cursor)
         listed += page
     assert sorted(listed) == sorted(items)
-    shop.flush()
+    shop.flush("")
 
 
 def page_at(kv, place, shard_map):
@@ -98,7 +98,7 @@ def test_listings_ask_only_the_shard_of_the_namespace(shop, asked):
         page, cursor = shop.keys_page(cursor=cursor, limit=10)
         listed += page
     assert set(listed) == set(items)
-    assert (shop.flush(), shop.flush(()), shop.keys_page()) == (5000, 2, ([], 0))
+    assert (shop.flush(""), shop.flush(()), shop.keys_page()) == (5000, 2, ([], 0))
     shop.queue("mail").put("welcome")
     assert list(list_queues(shop, "{shop}").queues) == [("{shop}", "mail")]
     assert asked == {shard_of_namespace("{shop}", SHARDS)}

@@ -36,7 +36,7 @@ def test_work_can_be_finished_far_over_a_lowered_quota(cluster):
         assert items.popleft() == 1
         kv.transact(lambda tx: (tx.incr("stock", -1), tx.incr("sold")))
         assert kv.mget(["stock", "sold"]) == [4, 1]
-        kv.flush()
+        kv.flush("")
         assert kv.count() == 0
 
 

@@ -53,7 +53,7 @@ def test_count_and_flush_filter_by_prefix(kv: Client) -> None:
     assert kv.flush("user:", progress=reported.append) == 2
     assert (reported, reported[-1:]) == (sorted(reported), [2])
     assert (kv.keys(), kv.keys(b"")) == (["other"], [b"user:1"])
-    assert (kv.flush(), kv.flush(b"")) == (1, 1)
+    assert (kv.flush(""), kv.flush(b"")) == (1, 1)
     assert (kv.count(), kv.count(b"")) == (0, 0)
 
 
@@ -68,7 +68,7 @@ def test_scan_count_and_flush_span_several_pages(kv: Client) -> None:
     reported: list[int] = []
     assert kv.flush("key1", progress=reported.append) == sum(key.startswith("key1") for key in keys) == reported[-1]
     assert kv.count("key") == sum(not key.startswith("key1") for key in keys)
-    assert kv.flush() == sum(not key.startswith("key1") for key in keys)
+    assert kv.flush("") == sum(not key.startswith("key1") for key in keys)
 
 
 def test_scan_splits_large_values_over_replies(kv: Client) -> None:

@@ -27,7 +27,7 @@ CLUSTER_NODES = 1
 @pytest.fixture
 def kv(cluster):
     with cluster.client(timeout_s=WAIT_S) as client:
-        client.flush()
+        client.flush("")
         yield client
 
 

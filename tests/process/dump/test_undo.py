@@ -88,7 +88,7 @@ def test_load_of_named_keys_changes_no_other(zkv, kv, shop):
         assert load(zkv, *arguments)["overwritten"] == len(restored)
         for each in kv, shop:
             assert [key for key in keys if each.get(key) == "old"] == (restored if each is client else [])
-    shop.flush()
+    shop.flush("")
     assert load(zkv, "--namespace", "shop", "--key", "cart", "--queue", "a:b")["created"] == 2
     assert (dict(shop.hash("cart").items()), jobs_of(shop, "a:b")) == ({"lamp": 1}, ["old"])
 

@@ -131,7 +131,7 @@ def test_scans_ranges_and_flush_see_only_the_namespace(kv):
     assert [entry.value for entry in kv.scan(("events",))] == [4, 5]
     assert [entry.value for entry in kv.range(("events",), reverse=True)] == [5, 4]
     assert dict(Map(kv, "b:")) == {"1": 2}
-    assert (kv.flush("b:"), kv.flush(), kv.flush(()), kv.flush(b"")) == (1, 1, 2, 1)
+    assert (kv.flush("b:"), kv.flush(""), kv.flush(()), kv.flush(b"")) == (1, 1, 2, 1)
 
 
 def test_contended_transactions_across_shards(kv):
@@ -159,7 +159,7 @@ def test_collections(kv):
     assert (fields.copy(), list(items), members.copy()) == (large, list(large), set(large))
     assert (fields.pop("field1"), items.popleft(), members.discard("field1")) == (1, "field0", 1)
     assert (scores.rank("field5"), scores.pop_max(), scores.count(0, 9)) == (5, [("field2999", 2999)], 10)
-    assert kv.count() == kv.flush() == 4
+    assert kv.count() == kv.flush("") == 4
 
 
 def test_waits(kv):

@@ -154,7 +154,7 @@ async def test_series_continues_after_a_failure_an_outage_and_a_flush(part, star
         await asyncio.sleep(1)
     await run()
     await run()
-    await part.kv.flush()
+    await part.kv.flush("")
     await run()
     assert all(earlier < later for earlier, later in pairwise(periods))
     await worker.stop()

@@ -30,4 +30,4 @@ def short_claims(monkeypatch):
 
 @pytest.fixture(autouse=True)
 def empty_cluster(other):
-    other.flush()
+    other.flush("")

@@ -28,7 +28,7 @@ def shared(nothing_is_left):
 def kv(shared):
     with shared.client(timeout_s=WAIT_S) as client:
         yield client
-        client.flush()
+        client.flush("")
         client.flush(())
 
 

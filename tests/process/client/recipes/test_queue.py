@@ -32,7 +32,7 @@ def shared(nothing_is_left):  # pytest 8.0 would otherwise look for leaks before
 def kv(shared):
     with shared.client(timeout_s=WAIT_S) as client:
         yield client
-        client.flush()
+        client.flush("")
 
 
 def requests_of(kv):

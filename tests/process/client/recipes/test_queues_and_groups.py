@@ -56,7 +56,7 @@ def shared(nothing_is_left):
 def kv(shared):
     with shared.client(timeout_s=WAIT_S) as client:
         yield client
-        client.flush()
+        client.flush("")
 
 
 def states(jobs):
@@ -290,7 +290,7 @@ def test_job_is_refused_by_every_other_queue_and_group(shared, kv, kind):
     with shared.client(timeout_s=WAIT_S, namespace="shop") as shop:
         with pytest.raises(UsageError, match="namespace"):
             kind.open(shop).done(job)
-        shop.flush()
+        shop.flush("")
     with pytest.raises(UsageError, match="separate arguments"):
         jobs.done([job])
     assert kind.open(kv).done(job) == 1

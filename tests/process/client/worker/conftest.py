@@ -55,7 +55,7 @@ def start(tmp_path):
 @pytest.fixture
 def kv(cluster):
     with cluster.client(timeout_s=WAIT_S) as client:
-        client.flush()
+        client.flush("")
         yield client
 
 

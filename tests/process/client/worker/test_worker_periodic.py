@@ -141,7 +141,7 @@ def test_series_continues_after_its_dump_is_loaded(cluster, kv, work, tmp_path):
     work("reports:report --queue q --every 1s --burst").finish()
     marker = Marker(*kv.get(QueueKeys("q").schedule))
     succeed("admin", "dump", str(tmp_path / "dump.zkv"), "--manager", cluster.manager)
-    kv.flush()
+    kv.flush("")
     succeed("admin", "load", str(tmp_path / "dump.zkv"), "--manager", cluster.manager)
     worker = work("reports:report --queue q --every 1s")
     eventually(lambda: len(kv.deque("runs")) >= 2, "two periods have run")
