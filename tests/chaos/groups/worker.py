@@ -73,7 +73,7 @@ class Attempt(NamedTuple):
 
 def group_of(kv: Client, name: str) -> Group:
     """Return a group, and create it if it is missing. Its entries never become dead letters."""
-    return kv.stream(STREAM).group(name, from_start=True, hide_s=HIDE_S, tries=None)
+    return kv.stream(STREAM).group(name, hide_s=HIDE_S, tries=None, backoff_s=0)
 
 
 def add_entries(tx: Any, most: int, limit: int) -> int:

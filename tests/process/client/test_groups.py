@@ -1,7 +1,6 @@
 """The life cycle of consumer groups, and their streams. `recipes/test_queues_and_groups.py` tests their jobs."""
 
 import asyncio
-import gc
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
@@ -20,7 +19,6 @@ from zkv import (
     UsageError,
     WrongType,
 )
-from zkv.client.streams.groups import UNAWAITED
 from zkv.core.protocol.groups import GROUP_NAME_BYTES, MAX_GROUPS
 
 pytestmark = pytest.mark.process
@@ -50,19 +48,24 @@ def counts(group):
 
 @pytest.mark.parametrize("namespace", [None, "shop"])
 @pytest.mark.parametrize("key", ["events", b"\xff", ("events", 7)])
-def test_each_group_starts_when_it_is_first_opened(shared, namespace, key):
+def test_new_group_starts_at_the_beginning_unless_it_is_told_otherwise(shared, namespace, key):
     with shared.client(timeout_s=WAIT_S, namespace=namespace) as kv:
         events = kv.stream(key)
         events.add("old")
-        late, whole = events.group("late"), events.group("whole", from_start=True)
+        late, whole = events.group("late", from_start=False), events.group("whole")
         added = events.add("new")
         assert values(whole) == ["old", "new"]
-        job = events.group("late", from_start=True).take(0)
+        job = events.group("late").take(0)
         assert (job.id, type(job.id), job.value) == (added, StreamId, "new")
         assert repr(job) == f"<Job {added} of group 'late' of {key!r}, attempt 1>"
         kv.transact(lambda tx: tx.stream(key).group("late").done(job))
         assert (counts(late), counts(whole)) == ({}, {"taken": 2})
         kv.delete(key)
+
+
+def test_retry_of_a_group_backs_off_by_default(kv):
+    group = kv.stream("events").group("g")
+    assert [group._backoff_after(tries) for tries in (1, 2, 3)] == [1000, 2000, 4000]
 
 
 def test_user_that_may_only_read_sees_groups_and_changes_none(shared):
@@ -140,7 +143,7 @@ def test_deleted_group_stays_deleted(kv):
     with pytest.raises(LockLost, match="group was deleted"), other:
         pass
     assert (events.groups(), len(events), kv.keys()) == ({}, 2, ["events"])
-    events.group("g", from_start=True)
+    events.group("g")
     assert values(group) == [1, 2]
 
 
@@ -167,7 +170,7 @@ def test_transaction_and_pipeline_create_no_group(kv):
 # --- asyncio ----------------------------------------------------------------------------------------------------------
 
 
-def test_async_group_is_created_when_awaited_entered_or_used_and_before_its_client_adds(shared, kv):
+def test_async_group_is_created_when_awaited_entered_or_used(shared, kv):
     async def main():
         async with AsyncClient(shared.manager, secret=shared.secret, timeout_s=WAIT_S) as client:
             events = client.stream("events")
@@ -176,21 +179,26 @@ def test_async_group_is_created_when_awaited_entered_or_used_and_before_its_clie
             async with events.group("entered"):
                 assert (await used.take(0), await deleted.delete()) == (None, False)
             assert list(await events.groups()) == ["awaited", "entered", "used"]
-            await events.add("first")
-            assert ((await forgotten.take(0)).value, len(await events.groups()), UNAWAITED) == ("first", 4, set())
+            kv.stream("events").add("first")
+            assert (await forgotten.take(0)).value == "first"
 
     asyncio.run(main())
 
 
-def test_async_group_that_is_never_awaited_warns(shared):
+def test_async_group_that_starts_at_the_end_must_be_awaited(shared, kv):
     async def main():
-        async with AsyncClient(shared.manager, secret=shared.secret) as client:
-            with pytest.warns(RuntimeWarning, match="group 'g' of 'events' was never awaited"):  # noqa: PT031
-                client.stream("events").group("g")
-                gc.collect(0)
+        async with AsyncClient(shared.manager, secret=shared.secret, timeout_s=WAIT_S) as client:
+            events = client.stream("events")
+            group = events.group("g", from_start=False)
+            await events.add("old")
+            with pytest.raises(UsageError, match="not awaited"):
+                await group.take(0)
+            assert await events.groups() == {}
+            await group
+            await events.add("new")
+            assert (await group.take(0)).value == "new"
 
     asyncio.run(main())
-    assert not UNAWAITED
 
 
 # --- trimming ---------------------------------------------------------------------------------------------------------

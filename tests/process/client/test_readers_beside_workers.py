@@ -21,8 +21,8 @@ def test_calls_of_a_worker_wake_no_reader_and_no_worker_of_another_group(cluster
         async with AsyncClient(cluster.manager, WAIT_S, namespace="readers-beside-workers") as kv:
             orders = kv.stream("orders")
             *_, last = await orders.add_many(range(JOBS))
-            billing = orders.group("billing", from_start=True, hide_s=10 * WAIT_S)
-            await orders.group("mail").take(timeout_s=0)
+            billing = orders.group("billing", hide_s=10 * WAIT_S, backoff_s=0)
+            await orders.group("mail", from_start=False)
             waiting = asyncio.gather(
                 orders.follow(after=last).poll(WAIT_S),
                 orders.read(last, timeout_s=WAIT_S),

@@ -58,7 +58,7 @@ def admin(cluster):
 def fill_groups(kv):
     orders = kv.stream("orders")
     ids = orders.add_many(range(300))
-    group = orders.group("billing", from_start=True, hide_s=3000, tries=2)
+    group = orders.group("billing", hide_s=3000, tries=2, backoff_s=0)
     jobs = group.take_many(200)
     group.done(*jobs[10:20])
     group.release(jobs[30])

@@ -93,7 +93,7 @@ def test_worker_that_runs_during_a_copy_gets_only_what_the_group_had_not_handled
 def test_worker_of_a_group_that_the_copy_lacks_creates_it_again(kv, tools, monkeypatch):
     add_numbers(stream := kv.stream("s"), range(1, 1201))
     tools[0]()
-    group, taken = stream.group("newer"), []
+    group, taken = stream.group("newer", from_start=False), []
     after_instalment(monkeypatch, lambda: (stream.add("new"), taken.append(group.take().value)))
     tools[1]()
     assert (taken[0], taken[-1]) == ("new", 1)

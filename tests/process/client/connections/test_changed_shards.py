@@ -102,7 +102,7 @@ def test_program_keeps_what_it_holds_and_follows(site):
     lock, jobs, stream = kv.lock("name", ttl_s=1000), kv.queue("q", hide_s=1000), kv.stream("s", maxlen=3)
     token = lock.acquire()
     stream.add_many("abcd")
-    group = stream.group("g", hide_s=1000)
+    group = stream.group("g", from_start=False, hide_s=1000)
     followers = [client.stream("s").follow() for client in (kv, site.client())]
     watches = [site.enter(client.watch("key")) for client in (kv, site.client(), site.client())]
     mirror = site.enter(site.client().mirror("key"))
