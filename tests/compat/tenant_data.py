@@ -38,7 +38,7 @@ def store_groups(kv):
     """Store a group with an entry in each of `STATES`, an idle and a deleted group, and a group on an empty stream."""
     events = kv.stream("events")
     events.keep_unhandled()
-    billing = events.group("billing", hide_s=LONG_S)
+    billing = events.group("billing", hide_s=LONG_S, backoff_s=0)
     events.group("idle")
     events.group("deleted").delete()
     ids = events.add_many(STATES)
