@@ -46,7 +46,7 @@ C = TypeVar("C", Connection, AsyncConnection)
 
 KEY_KINDS: Final = ("plain", "raw", "ttl", "count", "log")
 """Key prefixes. "raw" keys are bytes. `tests.checkers.linearizability` has additional checks for the last three."""
-UNRECORDED: Final = frozenset((operations.WATCH, operations.BEGIN_FLUSH, operations.END_FLUSH, *operations.STEPS))
+UNRECORDED: Final = frozenset((operations.WATCH, *operations.STEPS))
 """Requests that name a shard instead of a key. Clients that wait for a lock send steps of transactions."""
 REMEMBERED_PREPARES: Final = 4096
 FLUSH_BYTES: Final = 32 * 1024
@@ -336,8 +336,6 @@ class Recorder:
         if status == wire.NO_ROOM:
             self.counts["refused for want of memory"] += 1
             return row._replace(outcome=NOT_DONE)
-        if op == operations.DELETE_IF_OLD and status in (wire.UNMET, wire.CONFLICT):
-            return row._replace(outcome=NOT_DONE)  # the reply does not tell whether the key is missing or new
         if status not in (wire.OK, wire.UNMET):
             self.violation("wrong-result", f"a reply has the unexpected status {status}: {row}")
         self.counts["conditions that failed"] += status == wire.UNMET

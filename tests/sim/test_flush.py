@@ -1,4 +1,4 @@
-"""A flush deletes the keys that were stored before it began, and no others. These tests run in virtual time."""
+"""A flush deletes every key that exists throughout it, also if nodes fail. These tests run in virtual time."""
 
 import asyncio
 
@@ -8,8 +8,9 @@ from tests.sim.test_call_costs import QuietPrograms
 from tests.simulator.gateway.part import GatewayPart
 from tests.simulator.gateway.redis import Redis
 from tests.support.hosts import on_host
-from zkv import Unavailable
-from zkv.client.flush import Flush, check_complete
+from zkv import UsageError
+from zkv.client.flush import Flush
+from zkv.client.plans import Pause
 from zkv.core.node.serving import scan
 from zkv.core.node.serving.handlers import multi_shard_scans
 from zkv.core.settings import ClusterSettings
@@ -22,15 +23,9 @@ on_three_nodes = on_host(
 
 @pytest.fixture
 def small_pages(monkeypatch):
+    monkeypatch.setattr(scan, "PAGE_KEYS", 8)
     monkeypatch.setattr(scan, "SORTED_AT_ONCE", 8)
     monkeypatch.setattr(multi_shard_scans, "SMALL_SCAN_KEYS", 1)
-
-
-async def begin(kv, items=OLD):
-    await kv.mput(items)
-    flush = Flush("")
-    await kv._run(flush.begin(kv))
-    return flush
 
 
 async def delete(kv, flush, batches):
@@ -38,84 +33,113 @@ async def delete(kv, flush, batches):
         await kv._run(flush.delete_plan(batch, lambda *_: None))
 
 
-async def finish(kv, flush):
-    deleted = await kv._run(flush.run(kv))
-    check_complete([flush])
-    return deleted
-
-
-@on_three_nodes
-async def test_flush_keeps_later_puts_and_deletes_updated_keys(part):
-    kv = part.kv
-    await kv.deque("changed").extend(range(3))
-    flush = await begin(kv)
-    await kv.mput({"old1": 2, "new": 2})
-    await kv.incr("old2")
-    await kv.deque("changed").append(3)
-    deleted = await finish(kv, flush)
-    assert sorted(await kv.keys()) == ["new", "old1"]
-    assert deleted == len(OLD)
-
-
-@on_three_nodes
-async def test_flush_keeps_a_key_that_is_written_after_it_was_listed(part):
-    flush = await begin(kv := part.kv)
-    batches = await kv._run(flush.next_batches(kv))
-    await kv.put("old1", 2)
-    await delete(kv, flush, batches)
-    assert await kv.keys() == ["old1"]
-
-
-@on_three_nodes
-async def test_flush_continues_after_a_failover_and_reports_the_values_that_it_cannot_judge(part, small_pages):
-    flush = await begin(kv := part.kv)
+async def flush_a_part_of_each_shard(kv):
+    flush = Flush("old")
     while not (flush.position and all(flush.position.values())):
         await delete(kv, flush, await kv._run(flush.next_batches(kv)))
-    later = [*list(OLD)[::10], *"abcdefghijkl"]
-    await kv.mput(dict.fromkeys(later[::2], 2))
-    part.sim.crash_node("server1")
-    await kv.mput(dict.fromkeys(later[1::2], 2))
-    await kv._run(flush.run(kv))
-    assert sorted(await kv.keys()) == sorted(later)
-    assert flush.undecided
-    with pytest.raises(Unavailable, match="flush again"):
-        check_complete([flush])
+    return flush
 
 
 @on_three_nodes
-async def test_flush_succeeds_after_a_failover_if_the_shards_of_the_failed_node_were_not_written(part):
+async def test_flush_without_a_prefix_is_refused_and_names_the_right_form(part):
     kv = part.kv
-    flush = await begin(kv)
-    updated, put, *_ = [key for key in OLD if await kv.locate(key) != "server1"]
-    await kv.incr(updated)
+    await kv.put("order", "paid")
+    with pytest.raises(UsageError, match=r'flush\(""\)'):
+        await kv.flush()
+    assert await kv.get("order") == "paid"
+    assert await kv.flush("") == 1
+
+
+@on_three_nodes
+async def test_flush_deletes_keys_that_are_written_after_they_were_listed(part):
+    kv = part.kv
+    await kv.mput({"session": "ada", "counter": 1, "removed": 1})
+    await kv.deque("items").append(1)
+    flush = Flush("")
+    batches = await kv._run(flush.next_batches(kv))
+    await kv.put("session", await kv.get("session"))
+    await kv.incr("counter")
+    await kv.delete("removed")
+    await kv.deque("items").append(2)
+    await delete(kv, flush, batches)
+    assert await kv.keys() == []
+
+
+@on_three_nodes
+async def test_flush_continues_after_a_failover_and_deletes_rewritten_keys(part, small_pages):
+    kv = part.kv
+    await kv.mput({**OLD, "bystander": 1})
+    flush = await flush_a_part_of_each_shard(kv)
+    left = await kv.keys("old")
+    assert "server1" in [await kv.locate(key) for key in left]
+    await kv.mput(dict.fromkeys(left[::2], 2))
     part.sim.crash_node("server1")
-    await kv.put(put, 2)
-    await finish(kv, flush)
-    assert await kv.keys() == [put]
+    deleted = await kv._run(flush.run(kv))
+    assert await kv.keys() == ["bystander"]
+    assert deleted == len(left)
+
+
+@pytest.mark.parametrize("crash_s", [0, 0.0005, 0.001, 0.002, 0.004])
+@on_three_nodes
+async def test_flush_counts_each_key_once_if_a_primary_fails_during_a_request(part, small_pages, crash_s):
+    kv = part.kv
+    await kv.mput(OLD)
+    flushing = asyncio.ensure_future(kv.flush("old"))
+    await asyncio.sleep(crash_s)
+    assert not flushing.done()
+    part.sim.crash_node("server1")
+    assert await flushing == len(OLD)
+    assert await kv.keys() == []
 
 
 @on_three_nodes
 async def test_flush_finishes_although_the_nodes_lose_its_scan_after_each_page(part, monkeypatch):
     monkeypatch.setattr(scan, "PAGE_KEYS", 8)
-    flush = await begin(kv := part.kv)
-    flush.position = dict.fromkeys(range(3), 0)
+    kv = part.kv
     await kv.mput(OLD)
+    flush = Flush("old")
+    flush.position = dict.fromkeys(range(3), 0)
     for _ in OLD:
         if not flush.done:
             await delete(kv, flush, await kv._run(flush.next_batches(kv)))
         for node in part.sim.nodes.values():
             node.core.dispatcher.scans._scans.clear()
     assert flush.done
-    assert sorted(await kv.keys()) == sorted(OLD)
+    assert await kv.keys() == []
 
 
+@on_three_nodes
+async def test_flush_finishes_beside_a_writer_that_adds_keys_faster_than_it_deletes(part, small_pages):
+    kv = part.kv
+    await kv.mput(OLD)
+    flush = await flush_a_part_of_each_shard(kv)
+    for turn in OLD:
+        if not flush.done:
+            await kv.mput({f"{turn}:{number}": 1 for number in range(40)})
+            await delete(kv, flush, await kv._run(flush.next_batches(kv)))
+    assert flush.done
+    assert not any(await kv.mget(list(OLD)))
+
+
+@pytest.mark.parametrize("command", ["flushdb", "flushall"])
 @on_host(GatewayPart)
-async def test_flushall_begins_in_all_databases_before_it_deletes_in_one(part, small_pages):
-    flusher, reader, writer = (Redis(part.targets[0]) for _ in range(3))
-    await writer.pipeline("select 1", "set old 1")
-    await flusher("mset " + " ".join(f"{key} 1" for key in OLD))
-    flusher.send("flushall")
-    while await reader("exists " + " ".join(OLD)) == len(OLD):
+async def test_gateway_flush_ends_a_session_that_is_saved_again_meanwhile(part, command, monkeypatch):
+    flusher, application = (Redis(part.targets[0]) for _ in range(2))
+    has_listed, has_written = [], []
+    next_batches = Flush.next_batches
+
+    def list_and_wait_for_the_write(self, client):
+        batches = yield from next_batches(self, client)
+        has_listed.append(True)
+        while not has_written:
+            yield Pause(0.001)
+        return batches
+
+    monkeypatch.setattr(Flush, "next_batches", list_and_wait_for_the_write)
+    await application("set session ada")
+    flusher.send(command)
+    while not has_listed:
         await asyncio.sleep(0.001)
-    assert await writer.pipeline("set new 1", "exists old") == ["OK", 1]
-    assert [await flusher.read(), await reader("dbsize"), await writer("keys *")] == ["OK", 0, ["new"]]
+    assert await application.pipeline("get session", "set session ada ex 1800") == ["ada", "OK"]
+    has_written.append(True)
+    assert [await flusher.read(), await application("exists session")] == ["OK", 0]

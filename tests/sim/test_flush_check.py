@@ -1,4 +1,4 @@
-"""The simulator's check of flushes accepts the right outcome, and detects both kinds of wrong ones."""
+"""The simulator's check of flushes detects a key that has existed throughout a flush."""
 
 from contextlib import nullcontext
 
@@ -19,43 +19,28 @@ def update(tx):
     tx.put(KEY, "update")
 
 
+def delete(tx):
+    tx.delete(KEY)
+    yield from ()
+
+
 def put(tx):
     tx.put(KEY, "put")
     yield from ()
 
 
 @pytest.mark.parametrize(
-    ("writes", "is_deleted", "is_complete", "is_right"),
-    [
-        ([], True, True, True),
-        ([], False, True, False),
-        ([], False, False, False),
-        ([update], True, True, True),
-        ([update], False, True, False),
-        ([update], False, False, True),
-        ([put], False, True, True),
-        ([put], True, True, False),
-        ([put, update], False, True, True),
-        ([put, update], True, False, False),
-    ],
+    ("writes", "is_right"),
+    [([], False), ([update], False), ([put], False), ([delete], True), ([put, delete], True), ([delete, put], True)],
 )
-def test_flush_must_delete_an_updated_key_and_keep_one_that_was_put(writes, is_deleted, is_complete, is_right):
+def test_key_must_be_missing_at_some_moment_of_a_flush(writes, is_right):
     script = Script()
     actions = script.workload.actions
-    deletes = []
-
-    def delete():
-        version = yield One(operations.DELETE, KEY, lambda reply, _: reply.version)
-        deletes.append((KEY, version))
-
     script.run(plan for plan in [One(operations.PUT, KEY, lambda *_: None, value="old")])
     seen = actions.begin(script.client)
-    begun_moment = actions.timeline.moment
     for write in writes:
         script.run(actions.transact(script.client, write, 1.0))
-    if is_deleted:
-        script.run(delete())
-    seen.scan = SeenFlush(b"cell", begun_moment, deletes, is_complete)
+    seen.scan = SeenFlush(b"cell")
     actions.end(seen, OK)
     with nullcontext() if is_right else pytest.raises(Violation, match="SeenFlush"):
         script.check()

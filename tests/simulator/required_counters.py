@@ -89,8 +89,8 @@ REQUIRED_COUNTERS: Final = (
         op_counter(op)
         for op in operations.TABLE
         if op not in (*limiter_run.OPS, *transaction_run.OPS, *operations.DUMP_CONTROL, operations.RENEW)
-        and op not in (operations.REPLACE, operations.DELETE_IF_OLD)
-        and operations.TABLE[op].kind not in ("usage", "position", "queue list", "cached read")
+        and op != operations.REPLACE
+        and operations.TABLE[op].kind not in ("usage", "queue list", "cached read")
     ),
 )
 """Counters that must be nonzero after many seeds. Otherwise the run has not tested what it is meant to test."""

@@ -1,4 +1,4 @@
-"""Refuse the requests that only clients before zkv 0.7 send, and list those that only clients of zkv 0.7 send.
+"""Refuse the flushes of zkv 0.7, and the requests that only older clients send. List what else only zkv 0.7 sends.
 
 A request does not name the release of its client, so an old client is recognised by the form of a request. Its other
 requests mean what they always have, and are served.

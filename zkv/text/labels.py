@@ -32,7 +32,6 @@ OPERATIONS: Final = {
     "transaction step": ("atomic", "lock", "prepare", "commit", "finish", "abort", "draft"),
     "watch or wait": ("watch", "await", "poll"),
     "mixed batch": ("mixed",),
-    "flush": ("begin_flush", "end_flush", "delete_if_old"),
     "dump": ("barrier", "release"),
     "load": ("replace", "space"),
     "monitoring": ("queues", "groups", "usage", "size", "room"),

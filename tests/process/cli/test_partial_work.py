@@ -157,7 +157,7 @@ def test_deletes_with_paused_node_report_done_and_unknown(steady_cluster, monkey
             return real(self, keys, timeout_s=PAST_STALL_S, **options)
 
     def run_plan(self, plan, real_run=Client._run):
-        if getattr(plan, "op", None) != operations.DELETE_IF_OLD:
+        if words[0] != "flush" or getattr(plan, "op", None) != operations.DELETE:
             return real_run(self, plan)
         plan.timeout_s = PAST_STALL_S
         with paused(pid):

@@ -158,7 +158,7 @@ def test_cases_cover_every_method_and_every_row_that_a_method_sends(setup_client
     pipeline = setup_client.pipeline()
     for case in CASES:
         case.call(pipeline, "key", 1)
-    internal = {operations.RENEW, operations.DELETE_IF_OLD, operations.INCR_DECIMAL}
+    internal = {operations.RENEW, operations.INCR_DECIMAL}
     assert {plan.op for plan, _ in pipeline._queued} == operations.EVALUATIONS.keys() - internal
 
 

@@ -129,7 +129,6 @@ def other_cases(world, namespace, form):
         *(Order(op, [key], None, [0]) for op in ops.CACHED_READS),
         Order(ops.GET, [key, row]),
         *(Order(op, [key], None, [0], [0]) for op in (ops.SIZE, ops.ROOM, ops.SPACE)),
-        *(Order(op, [key], None, [7], [0]) for op in (ops.BEGIN_FLUSH, ops.END_FLUSH)),
         Order(ops.RANGE, [partition], [END], [20]),
         *(Order(ops.SCAN, [prefix], [mode], [0], [0]) for mode in range(1 << wire.SCAN_MODE_BITS)),
         Order(ops.SCAN, [whole], [wire.FOR_DUMP | wire.SCAN_FROZEN], [0], [0]),

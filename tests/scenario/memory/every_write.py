@@ -57,10 +57,6 @@ TAKE_ALL = verb("queue.take", 100, HOUR_MS, None)
 TAKE_ENTRIES = verb("group.take", GROUP, 100, HOUR_MS, None)
 
 
-NEED_VERSION = operations.COMPARING | {operations.DELETE_IF_OLD}
-"""The operations whose operand is a version."""
-
-
 def verb_of(op):
     """Return the verb of a call on a collection, or None for another operation."""
     return wire.unpack(op.value)[0] if op.op == operations.COLLECTION else None
@@ -68,7 +64,7 @@ def verb_of(op):
 
 def addressed(write, key, version, claims):
     """Return the operation of a write for a key that has `version`. `claims` has the claim of each taken job."""
-    op = write.op._replace(key=key, operand=version if write.op.op in NEED_VERSION else 0)
+    op = write.op._replace(key=key, operand=version if write.op.op in operations.COMPARING else 0)
     if not write.needs_claims:
         return op
     call = wire.unpack(op.value)

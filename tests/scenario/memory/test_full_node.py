@@ -10,17 +10,7 @@ from itertools import count, permutations, product
 import pytest
 
 from tests.scenario.managed_cluster import ManagedCluster
-from tests.scenario.memory.every_write import (
-    HOUR_MS,
-    MEMBER_BYTES,
-    NEED_VERSION,
-    SIZES,
-    addressed,
-    every_write,
-    plain,
-    verb,
-    verb_of,
-)
+from tests.scenario.memory.every_write import HOUR_MS, MEMBER_BYTES, SIZES, addressed, every_write, plain, verb, verb_of
 from tests.scenario.parts import STATUS_NAMES
 from tests.scenario.transaction_calls import Runner
 from tests.simulator.checks.node_invariants import check_node
@@ -111,7 +101,7 @@ class Writer(Runner):
             keys,
             finish,
             values=None if operations.TAKES_VALUE.isdisjoint(codes) else values,
-            operands=None if NEED_VERSION.isdisjoint(codes) else operands,
+            operands=None if operations.COMPARING.isdisjoint(codes) else operands,
             ttls=ttls if any(ttls) else None,
             timeout_s=ANSWER_MS / 1000,
         )

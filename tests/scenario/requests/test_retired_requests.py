@@ -23,6 +23,9 @@ def evaluation(*call):
 RETIRED = {
     "idle watch": (operations.WATCH, "", None, 3),
     "position": (52, "", None, 0),
+    "begin flush": (53, "", None, 0),
+    "end flush": (54, "", None, 0),
+    "delete if old": (55, S, None, 0),
     "scan with versions": (operations.SCAN, "", [wire.SCAN_KEYS | WITH_VERSIONS], 0),
     "survey with versions": (operations.SURVEY, "", [wire.pack_u16([0])], 0),
     "barrier without a round": (operations.BARRIER, "", None, 0),
@@ -43,7 +46,7 @@ def test_retired_request_fails_with_the_step_to_take(name):
     call = bench.submit("a", Call(op, [key], values, now_ms, now_ms + 5000, ack, [operand], None, [0]))
     bench.advance(100)
     assert call.failure.kind == REFUSED
-    assert "upgrade the client to zkv 0.7 or later" in call.failure.text
+    assert "upgrade the client to zkv 0.8 or later" in call.failure.text
 
 
 def test_transaction_writes_no_mark():

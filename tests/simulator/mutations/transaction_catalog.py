@@ -8,6 +8,7 @@ from typing import Any
 from tests.simulator.mutations.catalog import transaction_mutation
 from tests.simulator.mutations.patch import Patch
 from zkv.client.contention.key_queues import Ticket
+from zkv.client.flush import Flush
 from zkv.client.plans import Step
 from zkv.client.transactions import commit, coordinator, view
 from zkv.client.transactions.commit import Conflict, Prepared, TransactionAttempt
@@ -33,7 +34,6 @@ from zkv.core.node.serving import executor
 from zkv.core.node.serving.executor import Executor
 from zkv.core.node.serving.handlers.ranges import RangeHandler
 from zkv.core.node.storage.locks import Claim, Locks, OpenTransaction
-from zkv.core.node.storage.open_flushes import OpenFlushes
 from zkv.core.node.storage.store import Store
 from zkv.core.protocol.messages import APPLY, WritesPart
 from zkv.core.protocol.steps import COMMITTED, Op, StepResult, TransactionStep
@@ -364,21 +364,25 @@ def rule_45_scans_executed_after_their_wait(patch: Patch) -> None:
 
 
 @transaction_mutation
-def flush_deletes_later_writes(patch: Patch) -> None:
-    """A flush deletes every key that it lists, whenever that was written."""
-    patch.set(OpenFlushes, "origin_of", lambda self, shard, key: 0)
+def flush_spares_a_listed_key(patch: Patch) -> None:
+    """A flush does not delete the first key of a page."""
+    former = Flush._to_delete
+    patch.set(Flush, "_to_delete", lambda *arguments: former(*arguments)[1:])
 
 
 @transaction_mutation
-def flush_keeps_updated_keys(patch: Patch) -> None:
-    """A primary takes every write during a flush for a put."""
-    patch.set(OpenFlushes, "before_write", lambda self, part, updated: None)
+def flush_skips_shards_after_a_failover(patch: Patch) -> None:
+    """A flush does not begin a shard again whose new primary does not know its scan."""
+    former = Flush.next_batches
 
+    def next_batches(self: Flush, client: Any) -> _Sending:
+        begun = {shard for shard, cursor in (self.position or {}).items() if cursor}
+        batches = yield from former(self, client)
+        if self.position:
+            self.position = {shard: cursor for shard, cursor in self.position.items() if cursor or shard not in begun}
+        return batches
 
-@transaction_mutation
-def flush_trusts_a_new_primary(patch: Patch) -> None:
-    """A primary that has not seen the beginning of a flush takes the writes since then for puts."""
-    patch.set(OpenFlushes, "is_open", lambda self, shard, key, position: True)
+    patch.set(Flush, "next_batches", next_batches)
 
 
 @transaction_mutation

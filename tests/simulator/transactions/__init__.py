@@ -9,7 +9,6 @@
 - `random_calls`, `model_calls`, `pipelines`: random calls on them, which run alone, in transactions or in pipelines.
 - `model_check`: the check of every result against the model.
 - `scans`: listing, counting and deleting the keys that have a prefix, with the production client's code.
-- `flush_check`: the check of what a flush has deleted and kept.
 - `followers`: producers and followers of streams, and the check of every delivery.
 - `waiters`: every way to wait, and the check that each waiter is woken promptly.
 - `crowds`: many callers of one client on the same keys, which take turns and form commit groups.
@@ -31,7 +30,7 @@ ABORT at random moments. These checks judge the results, until the first reset o
 - Lists of appends, as the clients saw them, must be strictly serializable.
 - Every transaction must have read the state of one moment, including its ranges, expiries and evictions.
 - A scan must return each key once that has existed throughout, and no key or value that did not exist meanwhile.
-- A flush must delete each key that was only updated meanwhile, and none that was put.
+- Each key with the prefix of a flush must have been missing at some moment during it.
 - Every call on a collection or queue must agree with the model. These keys are often empty.
 
 After healing, no record or intent may remain, unless it depends on a shard that is lost or cannot be written.

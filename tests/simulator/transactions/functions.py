@@ -110,8 +110,6 @@ class RecordingTransaction(InNamespace):
             is_met = yield from self._run("cas", key, value, version=version)
         if is_met:
             self.seen.buffered[key] = value
-        if is_met and value is None:
-            self.seen.deleted.add(key)
         return is_met
 
     def put(self, key: bytes, value: str, ttl_ms: int = 0) -> None:
@@ -123,7 +121,6 @@ class RecordingTransaction(InNamespace):
         """Buffer a delete."""
         self.operations._buffer(self.operations._delete(_user_key(key)))
         self.seen.buffered[key] = None
-        self.seen.deleted.add(key)
 
     def _run(self, name: str, *arguments: Any, **options: Any) -> Procedure[Any]:
         return self.operations._steps(getattr(TransactionOperations, name).plan(self.operations, *arguments, **options))

@@ -57,12 +57,6 @@ class SeenFlush(NamedTuple):
     """A flush of the stored keys that begin with `prefix`."""
 
     prefix: bytes
-    begun_moment: int
-    """The moment at which it had all its positions."""
-    deletes: list[tuple[bytes, int]]
-    """The keys that it has deleted, and the versions of those deletes."""
-    is_complete: bool
-    """False if it has reported that it may have left old data."""
 
 
 @dataclass(eq=False)
@@ -83,8 +77,6 @@ class Observation:
     scan: SeenScan | SeenFlush | None = None
     buffered: dict[bytes, Any] = field(default_factory=dict)
     """The values that it has put, or None for a delete."""
-    deleted: set[bytes] = field(default_factory=set)
-    """The keys that it has deleted, even if it has put them afterwards."""
     appended: list[tuple[bytes, str]] = field(default_factory=list)
     """The key and the value of each APPEND."""
     versions: dict[str, int] = field(default_factory=dict)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable
-from functools import partial
 from typing import Any, Final
 
 from tests.checkers.serializability import OK
@@ -13,19 +12,16 @@ from tests.simulator.processes import MANAGER_PID, ClientProcess
 from tests.simulator.transactions.functions import PARTITIONS, Actions
 from tests.simulator.transactions.history import LIST, SeenFlush, SeenScan
 from tests.simulator.transactions.interpreter import DEFAULT_TIMEOUT_S
-from tests.simulator.transactions.namespace import InNamespace, as_named
+from tests.simulator.transactions.namespace import InNamespace
 from zkv.client import key_listing
 from zkv.client import scan as client_scans
 from zkv.client.arguments import checked_prefix
 from zkv.client.flush import Flush
-from zkv.client.plans import FetchMap, Pause, Procedure
-from zkv.client.results import Key
+from zkv.client.plans import ClientIdentity, FetchMap, Pause, Procedure
+from zkv.client.results import Key, StoredKey
 from zkv.client.scan import Scan, ScanOperations
-from zkv.client.translate import call_error
-from zkv.core.client.calls import Call
 from zkv.core.keys import pack_tuple
 from zkv.core.protocol import wire
-from zkv.core.shardmap import ShardMap
 from zkv.errors import ZkvError
 from zkv.values import TYPED
 
@@ -46,10 +42,24 @@ class _Client(InNamespace, ScanOperations):
 _CLIENT: Final = _Client()
 
 
+class _SlowFlush(Flush):
+    """A flush that pauses before it deletes what it has listed."""
+
+    def __init__(self, prefix: bytes, pause_s: float) -> None:
+        super().__init__(prefix)
+        self._pause_s = pause_s
+
+    def next_batches(self, client: ClientIdentity) -> Procedure[list[list[StoredKey]]]:
+        batches = yield from super().next_batches(client)
+        if batches and self._pause_s:
+            yield Pause(self._pause_s)
+        return batches
+
+
 def scan_keys(actions: Actions, client: ClientProcess) -> Procedure[None]:
     """List, count or delete the keys that have a prefix, while other actions change them."""
     reading = (_keys, _count, _entries, _entries, _pages, _pages)
-    method = actions.rng.choice((*reading, *reading, partial(_flush, actions)))
+    method = actions.rng.choice((*reading, *reading, _flush))
     yield from _scan(actions, client, method)
 
 
@@ -85,29 +95,11 @@ def _count(rng: random.Random) -> Procedure[SeenScan]:
     return SeenScan(_stored_prefix(prefix), None, total=(yield from steps))
 
 
-def _flush(actions: Actions, rng: random.Random) -> Procedure[SeenFlush]:
-    """Delete keys, and leave time for other actions to write them meanwhile."""
+def _flush(rng: random.Random) -> Procedure[SeenFlush]:
+    """Delete keys, and leave time for other actions to write them after they were listed."""
     prefix = _stored_prefix(_one_of(rng, b"cell", *TUPLE_PREFIXES))
-    deletes: list[tuple[bytes, int]] = []
-
-    def record_deletes(call: Call, _: ShardMap) -> None:
-        if call.failures:
-            raise call_error(call, MANAGER_PID)
-        versions, _values, statuses, _sources = call.columns()
-        rows = zip(call.keys, versions, statuses, strict=True)
-        deletes.extend((as_named(key), version) for key, version, status in rows if status == wire.OK)
-
-    flush = Flush(prefix)
-    yield from flush.begin(_CLIENT)
-    begun_moment = actions.timeline.moment
-    pause_s = rng.choice((0, 0.02, 0.1, 0.3))
-    if pause_s:
-        yield Pause(pause_s)
-    while not flush.done:
-        for batch in (yield from flush.next_batches(_CLIENT)):
-            yield flush.delete_plan(batch, record_deletes)
-    yield from flush.end()
-    return SeenFlush(prefix, begun_moment, deletes, is_complete=not flush.undecided)
+    yield from _SlowFlush(prefix, rng.choice((0, 0.02, 0.1, 0.3))).run(_CLIENT)
+    return SeenFlush(prefix)
 
 
 def _entries(rng: random.Random) -> Procedure[SeenScan]:

@@ -22,7 +22,6 @@ from typing import Any, NamedTuple
 from tests.checkers.serializability import NOT_DONE, OK
 from tests.checkers.violations import Violation
 from tests.simulator.checks.committed_state import CommitChecker
-from tests.simulator.transactions.flush_check import FlushCheck
 from tests.simulator.transactions.history import GroupMember, Observation, SeenFlush, SeenRange, SeenScan, token_of
 from tests.simulator.transactions.namespace import as_named
 from zkv.core.keys import ended_streams_key, is_internal, is_member, split_internal
@@ -135,11 +134,10 @@ class Timeline:
                 raise Violation("duplicate-write", f"{self._by_token[token]} was applied again as {write}")
         for transaction in filter(self.members.__contains__, self._decided):
             self._check_group(transaction, is_complete=is_complete)
-        flush_check = FlushCheck.of(observations)
         for observation in observations:
             writes = [self._by_token[token] for token in observation.tokens if token in self._by_token]
             if isinstance(observation.scan, SeenFlush) and observation.lists.outcome == OK:
-                self._check_flush(flush_check, observation, observation.scan)
+                self._check_flush(observation, observation.scan)
             elif isinstance(observation.scan, SeenScan) and observation.lists.outcome == OK:
                 self._check_scan(observation, observation.scan)
             elif writes:
@@ -279,14 +277,10 @@ class Timeline:
     def _keys_under(self, prefix: bytes) -> list[bytes]:
         return [key for key in self._by_key if key.startswith(prefix) and split(key)[0] is None]
 
-    def _check_flush(self, check: FlushCheck, observation: Observation, flush: SeenFlush) -> None:
+    def _check_flush(self, observation: Observation, flush: SeenFlush) -> None:
         for key in self._keys_under(flush.prefix):
-            writes = self._by_key[key]
-            check.check_deleted(flush, key, writes)
             if None not in self._values_during(key, observation):
-                first = observation.first_moment
-                last = observation.last_moment
-                check.check_kept(flush, key, [write for write in writes if first < write.moment <= last])
+                raise Violation("wrong-scan", f"{flush} has kept {key!r}, which existed throughout {observation}")
 
     def _check_scan(self, observation: Observation, scan: SeenScan) -> None:
         keys = self._keys_under(scan.prefix)

@@ -131,11 +131,9 @@ def test_flush_reports_progress() -> None:
     reported: list[int] = []
     deleted = FakeFrontEnd(harness).run(
         FlushOperations.flush.plan(Scanner(), "k", progress=reported.append),  # type: ignore[arg-type]
-        lambda: harness.reply(harness.request(), [5, 5]),  # the positions of the shards
         lambda: multi_shard(scan_reply(S, S2, omitted=[1])),
         lambda: delete(wire.OK, wire.UNMET),
         lambda: multi_shard(scan_reply(T)),
         lambda: delete(wire.OK),
-        lambda: harness.reply(harness.request(), [0]),  # the end of the flush
     )
     assert (deleted, reported) == (2, [1, 2])

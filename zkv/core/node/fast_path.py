@@ -481,8 +481,7 @@ class FastPath:
             WritesPart, (client, batch, watermark, None, shards, versions, keys, [value], results, expiries)
         )
         waits: dict[ReplicaGroup, int] = {}
-        updated = () if op in operations.REPLACING else keys  # an open flush tells an update from a replacement
-        primary.write(waits, part, updated=updated)
+        primary.write(waits, part)
         session.records[batch].attempt = 1  # a later copy of this frame is then a duplicate (SAFETY 25)
         if waits or op in operations.LONG_RESULTS:
             reply = PendingReply(source, request, 1, shards, deadline_ms, writes=True)

@@ -13,9 +13,9 @@ from typing import Any, Final, NamedTuple
 
 from zkv import AsyncClient, AsyncTransaction
 from zkv.client import for_gateway
-from zkv.client.for_gateway import Flush, Scan, check_complete
+from zkv.client.for_gateway import Flush, Scan
 from zkv.core.protocol.wire import SCAN_COUNT, SCAN_KEYS
-from zkv.errors import AccessDenied, Unavailable, ZkvError
+from zkv.errors import AccessDenied, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.commands.keys import TYPE_NAMES
 from zkv.gateway.execution.cursors import CURSORS, PageReader, Position, Rows, digest
@@ -131,19 +131,15 @@ async def _count_binary_keys(kv: AsyncClient) -> int:
 
 async def _flush(databases: Sequence[AsyncClient]) -> Reply:
     flushes = [(kv, flush) for kv in databases for flush in (Flush(""), Flush(b"", selects=_is_visible))]
-    for kv, flush in flushes:  # this only reads, so a held flush can be run again if it fails here
-        await for_gateway.run_procedure(kv, flush.begin(kv))
     try:
         for kv, flush in flushes:
             await for_gateway.run_procedure(kv, flush.run(kv))
     except ZkvError as error:
+        if not any(flush.has_sent_deletes for _, flush in flushes):
+            raise  # nothing has changed, so a held flush can be run again
         error.outcome_unknown = True
         code = "NOPERM" if isinstance(error, AccessDenied) else "UNKNOWN"
         raise CommandError(f"{code} the flush was not completed, but may have deleted some keys: {error}") from error
-    try:
-        check_complete(flush for _, flush in flushes)
-    except Unavailable as error:  # this is no outage, which a held command would report only by closing the connection
-        raise CommandError(f"ERR {error}") from error
     return OK
 
 

@@ -156,10 +156,9 @@ class CollectionExecutor:
             joined.add(at, shard, staging.rows, packed)
             return packed
         writer = wire.new_tuple(Writer, (request.client, request.batch, request.watermark, request.index_at(at)))
-        updated = staging.dependencies.updated_keys(staging.rows) if steps.primary.open_flushes.flushes else ()
         # A session never drops a result that is marked as popped, because no other copy remains (SAFETY 52).
         kept_result = ExtType(CODE_POPPED, packed) if staging.pops else packed
-        return steps.apply(writer, shard, staging.rows, kept_result, updated)
+        return steps.apply(writer, shard, staging.rows, kept_result)
 
     def _replace(self, shard: int, request: ClientRequest, at: int, op: Op) -> Any:
         """Apply one instalment of a load, and return the packed generation of the collection that it builds."""

@@ -8,7 +8,7 @@ the decision, so it cannot fail for the lack of anything.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import repeat
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
@@ -209,8 +209,6 @@ class StepExecutor:
             raise Failed(wire.CONFLICT)
         staging, rows, results, returns_pops = self._outcome_of(writer, shard, key, step)
         staging.is_move = bool(step.is_move)
-        staging.dependencies.reads += step.reads
-        staging.dependencies.ranges += step.ranges
         if op == operations.PREPARE:
             # Members that were written ahead must stay listed, or they would be collected as garbage (SAFETY 51).
             anchors = () if own is None else own.intent.anchors
@@ -230,8 +228,7 @@ class StepExecutor:
             rows.append((key, None, 0))  # release its locks
         elif claim.writes and not rows and may_write(step.ops):
             rows.append((key, None, 0))  # it has changed nothing, but must leave a result for retries (SAFETY 24)
-        updated = staging.dependencies.updated_keys(rows) if self.primary.open_flushes.flushes else ()
-        return self.apply(writer, shard, rows, result, updated)
+        return self.apply(writer, shard, rows, result)
 
     def _prepare(
         self,
@@ -258,7 +255,6 @@ class StepExecutor:
             # These are not replicated, so a new primary does not have them.
             prepared.growth = growth
             prepared.is_postponed = is_postponed
-            prepared.dependencies = staging.dependencies
 
     def _refuse_blocked(self, request: ClientRequest, shard: int, key: bytes) -> None:
         """Raise `Failed` for a step that needs the locks of others (SAFETY 44)."""
@@ -489,13 +485,7 @@ class StepExecutor:
         self.state.stats.commits += 1
         record = key, Intent(COMMITTED, shard, own.intent.participants).packed(), 0
         self.unreported[shard, key] = shard
-        return self.apply(writer, shard, [*own.intent.rows, record], self.next_version(shard), self._updated_by(own))
-
-    def _updated_by(self, own: OpenTransaction) -> Container[Key]:
-        """Return the argument `updated` of `apply` for the writes of a record or intent."""
-        if own.dependencies is None:  # another primary has prepared it, so any flush that began here has waited for it
-            return ()
-        return own.dependencies.updated_keys(own.intent.rows) if self.primary.open_flushes.flushes else ()
+        return self.apply(writer, shard, [*own.intent.rows, record], self.next_version(shard))
 
     def has_time_for(self, own: OpenTransaction) -> bool:
         """Return whether the current step of this node may also apply an intent. A transaction can have many.
@@ -517,7 +507,7 @@ class StepExecutor:
             return None
         room.evict_for_committed(self.memory, key)
         version = self.next_version(shard)
-        self.apply(writer, shard, [*own.intent.rows, (key, None, 0)], version, self._updated_by(own))
+        self.apply(writer, shard, [*own.intent.rows, (key, None, 0)], version)
         return version
 
     def delete_records(self, shard: int, keys: Sequence[bytes]) -> None:
@@ -551,15 +541,10 @@ class StepExecutor:
         """Return the version that the next write in a shard gets."""
         return self.primary.bases[shard] | (self.primary.counter + 1)
 
-    def apply(
-        self, writer: Writer, shard: int, rows: Sequence[Row], result: Any = None, updated: Container[Key] = ()
-    ) -> Any:
-        """Apply and replicate the entries of a step as one part (SAFETY 42), and return `result`.
-
-        See `Primary.write` for `updated`.
-        """
+    def apply(self, writer: Writer, shard: int, rows: Sequence[Row], result: Any = None) -> Any:
+        """Apply and replicate the entries of a step as one part (SAFETY 42), and return `result`."""
         if rows:
-            self.write(self._part_of(writer, shard, rows, result), updated)
+            self.write(self._part_of(writer, shard, rows, result))
         return result
 
     def _part_of(self, writer: Writer, shard: int, rows: Sequence[Row], result: Any) -> WritesPart:
@@ -574,7 +559,7 @@ class StepExecutor:
         client, batch, watermark, _ = writer
         return WritesPart(client, batch, watermark, places, shards, versions, keys, values, results, until)
 
-    def write(self, part: WritesPart, updated: Container[Key] = ()) -> None:
+    def write(self, part: WritesPart) -> None:
         """Apply and replicate a part that consists of whole steps."""
         keys = part.keys
         if self._applied_ms != self.state.now_ms:
@@ -582,7 +567,7 @@ class StepExecutor:
             self._applied_rows = 0
         self._applied_rows += len(keys)
         # The commits to wait for are not collected here, because the reply waits for the whole shard.
-        self.primary.write({}, part, updated=updated)
+        self.primary.write({}, part)
         self.drafts.discard(owner_of_parts(keys[-1]))  # parts end with any change of their record or intent
         if self.item_waits.by_key:
             self.item_waits.on_writes(keys)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from bisect import insort
 from collections import defaultdict
-from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from operator import attrgetter, itemgetter, or_
 from typing import Final
 
@@ -29,7 +29,6 @@ from zkv.core.node.replication.joined_steps import join_steps
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.sizes import size_of_all
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.open_flushes import OpenFlushes
 from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import (
@@ -64,7 +63,6 @@ class Primary:
         """Is told of each write while clients have shared waits here."""
         self.before_dumped_write: Callable[[WritesPart], None] | None = None
         """Is told of each write while a dump runs (SAFETY 49)."""
-        self.open_flushes = OpenFlushes(state.storage.store, shards)
         self.deactivated: set[int] = set()
         """The shards that this node has stopped serving since the last `Watches.tick`."""
         self.groups: dict[ReplicaGroup, None] = {}
@@ -159,20 +157,11 @@ class Primary:
             return list(range(bases[0] + first, bases[0] + first + len(bases)))
         return list(map(or_, bases, range(first, first + len(shards))))
 
-    def write(
-        self,
-        waits: dict[ReplicaGroup, int],
-        part: WritesPart,
-        short: SuffixesPart | None = None,
-        updated: Container[str | bytes] = (),
-    ) -> None:
+    def write(self, waits: dict[ReplicaGroup, int], part: WritesPart, short: SuffixesPart | None = None) -> None:
         """Apply new writes to this node and queue them for replication. Add the commits that they need to `waits`.
 
         Every write of a primary passes through here (SAFETY 9). `short` is `part` with appends as their suffixes.
-        `updated` has the keys whose new values depend on their stored ones. Only an open flush needs to know them.
         """
-        if self.open_flushes.flushes:
-            self.open_flushes.before_write(part, updated)
         if self.before_write is not None:
             self.before_write(part)
         if self.before_dumped_write is not None:
@@ -422,7 +411,6 @@ class Primary:
     def demote(self, shards: set[int]) -> None:
         """Give up `shards`, because this node is no longer their primary."""
         self._remove_shards(shards)
-        self.open_flushes.close_shards(shards)
         for shard in shards:
             self.term_start.pop(shard, None)
         self.replies.demote(shards)

@@ -38,7 +38,6 @@ from zkv.core.node.serving.handlers.collections import CollectionHandler
 from zkv.core.node.serving.handlers.dump_control import DumpControlHandler
 from zkv.core.node.serving.handlers.keys import KeyHandler
 from zkv.core.node.serving.handlers.multi_shard_scans import MultiScanHandler
-from zkv.core.node.serving.handlers.positions import PositionHandler
 from zkv.core.node.serving.handlers.queue_lists import QueueListHandler
 from zkv.core.node.serving.handlers.ranges import RangeHandler
 from zkv.core.node.serving.handlers.replica_reads import ReplicaReadHandler
@@ -95,7 +94,6 @@ class Dispatcher:
             "range": RangeHandler(admission, expiration),
             "scan": ScanHandler(admission, self.scans, expiration),
             "multi-shard scan": MultiScanHandler(admission, self.scans, expiration),
-            "position": PositionHandler(admission),
             "dump control": DumpControlHandler(admission, self.scans.dumps),
             "watch": WatchHandler(admission, watches, self.steps),
             "wait": WaitHandler(admission, self.steps.item_waits),

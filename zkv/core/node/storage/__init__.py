@@ -38,8 +38,6 @@ What a write leaves behind:
 - `tails`: the entries that are not yet known to be committed.
 - `sessions`: the stored results of each client's writes, which make retries idempotent.
 - `recent_pops`: what a primary needs to undo its latest pops.
-- `open_flushes`: which values stem from before a flush, although they have been written since.
-- `dependencies`: which staged writes depend on the stored values of their keys.
 - `watch_history`: the recent writes from which watch events are taken.
 - `watch_pins`: the events of open watches that the history has dropped.
 - `wal_records`: the record types of the WAL, and their encoding.

@@ -17,7 +17,6 @@ from typing import Any, Final
 
 from zkv.core import operations
 from zkv.core.keys import ended_streams_key, is_tuple, mark_key
-from zkv.core.node.storage.dependencies import Dependencies
 from zkv.core.protocol import wire
 from zkv.core.protocol.steps import COMMITTED, PREPARED, Intent, TransactionStep, has_state
 
@@ -113,8 +112,6 @@ class OpenTransaction:
         """The memory that applying it will add. Only the primary that has prepared it knows this, if it has a limit."""
         self.is_postponed = False
         """Whether that growth is yet to be admitted (see `execution.room`)."""
-        self.dependencies: Dependencies | None = None
-        """Those of its writes. Only the primary that has prepared it knows them."""
 
     @property
     def intent(self) -> Intent:

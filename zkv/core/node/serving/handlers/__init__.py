@@ -7,7 +7,6 @@
 - `ranges`: reads of tuple keys in order.
 - `scans`: pages of one shard.
 - `multi_shard_scans`: many small shards in one reply.
-- `positions`: the beginning and the end of a flush.
 - `dump_control`: the barrier with which a dump fixes its moment.
 - `watches`: long polls for changes.
 - `waits`: long polls for an item of a deque or queue.
