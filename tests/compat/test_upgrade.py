@@ -55,7 +55,9 @@ def assert_nothing_lost(manager, reports):
             assert kv.mget([f"{prefix}:debit", f"{prefix}:credit"]) == [-len(numbers), len(numbers)]
             assert list(kv.deque(f"{prefix}:rounds")) == numbers
             assert kv.queue(prefix).counts()["ready"] == len(numbers)
-            assert report["flushed"] == 1
+        assert reports["new"]["flushed"] == 1
+        assert "upgrade the client to zkv 0.8" in reports["old"]["flushed"]
+        assert (kv.exists("new:watched"), kv.exists("old:watched")) == (False, True)
 
 
 @pytest.mark.parametrize("layout", CASES)

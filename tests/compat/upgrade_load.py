@@ -77,7 +77,14 @@ def use_scan(kv, number):
     assert kv.keys(f"{prefix}:count") == [f"{prefix}:count"]
 
 
+def use_flush(kv, number):
+    kv.mput({f"{prefix}:temporary:{at}": number for at in range(20)})
+    assert kv.flush(f"{prefix}:temporary:") == 20
+
+
 USES = (use_queue, use_stream, use_collections, use_watch, use_lock_and_cache, use_scan)
+if prefix == "new":  # upgraded nodes refuse the flushes of the last release
+    USES += (use_flush,)
 
 
 def run_round(kv, number):
@@ -106,5 +113,8 @@ with zkv.Client(manager) as kv:
         if report["rounds"] == 2 * len(USES):
             sys.stdout.write("started\n")
             sys.stdout.flush()
-    report["flushed"] = kv.flush(f"{prefix}:watched")
+    try:
+        report["flushed"] = kv.flush(f"{prefix}:watched")
+    except zkv.UsageError as error:
+        report["flushed"] = str(error)
 json.dump(report, sys.stdout)
