@@ -151,10 +151,10 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations: {summary: "The disk of {{ $labels.node }} hangs or is slow. Recent writes may not be durable."}
-      # A node whose disk has failed keeps trying to rewrite its WAL.
+      # A node whose disk has failed keeps trying to rewrite its WAL. A hung disk raises the alert above.
       - alert: ZkvDiskTrouble
         expr: |
-          zkv_disk_trouble{state!="rewriting"} == 1
+          zkv_disk_trouble{state!~"hung|rewriting"} == 1
           or (max_over_time(zkv_disk_trouble{state="failed"}[5m]) == 1
             and ignoring (state) zkv_disk_trouble{state="rewriting"} == 1)
           or ignoring (alertname) zkv:held{alertname="ZkvDiskTrouble"}
@@ -172,7 +172,8 @@ groups:
       # A node below 0.7 refuses only writes that are too large for it.
       - alert: ZkvWritesRefused
         expr: |
-          label_replace(zkv_thin_shards > 0, "reason", "thin", "", "")
+          label_replace(
+            zkv_thin_shards > 0 unless on (job, instance, node) zkv_disk_trouble == 1, "reason", "thin", "", "")
           or label_replace(
             zkv:unevictable:ratio > 0.9
             or (zkv:unevictable:ratio > 0.87 and on (job, instance, node) zkv:firing{reason="no_room"})

@@ -6,7 +6,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from tests.process.support import NO_FAILOVER, WAIT_S, as_flags, command, eventually, succeed
+from tests.process.support import NO_FAILOVER, WAIT_S, as_flags, command, eventually, run, succeed
 from tests.support.alerts import Alerts
 from tests.support.processes import Children, free_ports
 from tests.support.services import QUICK_ETCD, missing, start_etcd
@@ -191,6 +191,8 @@ def test_manager_with_an_old_state_raises_an_alert_about_diverged_nodes(servers)
     servers.kill("manager", "a")
     servers.manager("--state-dir=old")
     servers.node("b")
+    declare = "admin", "declare-dead", "a", "--yes", f"--manager={servers.endpoint}"
+    eventually(lambda: not run(*declare).returncode, "the absent node is declared dead")
     servers.write(20)
     servers.node("a")
     alerts.expect("ZkvMapDiverged", "ZkvCopiesMissing")
