@@ -143,3 +143,26 @@ async def test_gateway_flush_ends_a_session_that_is_saved_again_meanwhile(part, 
     assert await application.pipeline("get session", "set session ada ex 1800") == ["ada", "OK"]
     has_written.append(True)
     assert [await flusher.read(), await application("exists session")] == ["OK", 0]
+
+
+@on_host(GatewayPart)
+async def test_flushdb_of_many_keys_deletes_a_session_that_was_put_back_after_its_delete(part, monkeypatch):
+    flusher, application = (Redis(part.targets[0]) for _ in range(2))
+    has_deleted, has_written = [], []
+    run = Flush.run
+
+    def run_and_wait_for_the_write(self, client):
+        deleted = yield from run(self, client)
+        has_deleted.append(True)
+        while not has_written:
+            yield Pause(0.001)
+        return deleted
+
+    monkeypatch.setattr(Flush, "run", run_and_wait_for_the_write)
+    await application("mset session ada " + " ".join(f"{key} 1" for key in OLD))
+    flusher.send("flushdb")
+    while not has_deleted:
+        await asyncio.sleep(0.001)
+    assert await application.pipeline("dbsize", "set session ada") == [0, "OK"]
+    has_written.append(True)
+    assert [await flusher.read(), await application("dbsize")] == ["OK", 0]

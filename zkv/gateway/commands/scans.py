@@ -31,6 +31,8 @@ from zkv.runtime.randomness import SYSTEM_RANDOM
 _BYTES_KEYS: Final = 2**52
 """The cursor at which the bytes keys begin. Those of `keys_page` are lower, so the sum is exact in JavaScript."""
 _KEYS_AT_ONCE: Final = 8192
+_BRIEF_FLUSH_KEYS: Final = 100
+"""A flush that deletes more keys of a database makes a second pass."""
 _SAMPLED_KEYS: Final = 256
 """RANDOMKEY chooses among at least so many keys."""
 _SCORED_AT_ONCE: Final = 1000
@@ -130,12 +132,27 @@ async def _count_binary_keys(kv: AsyncClient) -> int:
 
 
 async def _flush(databases: Sequence[AsyncClient]) -> Reply:
-    flushes = [(kv, flush) for kv in databases for flush in (Flush(""), Flush(b"", selects=_is_visible))]
+    """Delete the visible keys of the databases, and go over a large database a second time.
+
+    The GET and the SET with which a program renews a session both wait behind large batches of deletes, so the delete
+    of the session often falls between them. The second pass finds few keys, and so is nearly as brief as in Redis.
+    """
+    flushes: list[Flush] = []
+
+    async def delete_keys(kv: AsyncClient) -> int:
+        deleted = 0
+        for flush in (Flush(""), Flush(b"", selects=_is_visible)):
+            flushes.append(flush)
+            deleted += await for_gateway.run_procedure(kv, flush.run(kv))
+        return deleted
+
     try:
-        for kv, flush in flushes:
-            await for_gateway.run_procedure(kv, flush.run(kv))
+        for kv in databases:
+            deleted = await delete_keys(kv)
+            if deleted > _BRIEF_FLUSH_KEYS:
+                await delete_keys(kv)
     except ZkvError as error:
-        if not any(flush.has_sent_deletes for _, flush in flushes):
+        if not any(flush.has_sent_deletes for flush in flushes):
             raise  # nothing has changed, so a held flush can be run again
         error.outcome_unknown = True
         code = "NOPERM" if isinstance(error, AccessDenied) else "UNKNOWN"
