@@ -8,7 +8,7 @@ version never falls: the nodes record it, and a manager that has lost its state 
 
 To add a message or a format, use it only if `state.cluster_version >= N`, where N is `CURRENT`, and delete that guard
 in the next release. Processes learn of a new version at different times, so a receiver must accept the new form without
-such a check. Clients of the previous release are served at either version.
+such a check. Clients of the previous release are served at either version, except as `old_requests` says.
 """
 
 from __future__ import annotations
