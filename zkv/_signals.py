@@ -7,10 +7,11 @@ would not occur again, so a fallback or a retry would discard it.
 from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]  # `signal` is slow to import, and its wrappers are slow to call
+import sys
 from collections.abc import Container, Iterator
 from functools import partial
 from itertools import chain, pairwise
-from types import CodeType, FunctionType, MethodType
+from types import CodeType, FrameType, FunctionType, MethodType
 from typing import Final
 
 _ALL_SIGNALS: Final = range(1, _signal.NSIG)
@@ -27,15 +28,25 @@ def is_from_handler(error: BaseException, signals: Container[int] = _ALL_SIGNALS
     caller = error.__traceback__
     while caller is not None and caller.tb_next is not None:
         callee = caller.tb_next
-        values = chain.from_iterable(
-            value[-2:] if type(value) is tuple else (value,) for value in callee.tb_frame.f_locals.values()
-        )
-        if any(
-            second is caller.tb_frame and isinstance(first, int) and first in signals
-            for first, second in pairwise(values)
-        ):
+        if _is_handler(callee.tb_frame, caller.tb_frame, signals):
             return True
         caller = callee
+    return False
+
+
+def _is_handler(frame: FrameType, caller: FrameType, signals: Container[int]) -> bool:
+    values = chain.from_iterable(value[-2:] if type(value) is tuple else (value,) for value in frame.f_locals.values())
+    return any(second is caller and isinstance(first, int) and first in signals for first, second in pairwise(values))
+
+
+def is_in_handler(below: CodeType) -> bool:
+    """Return whether a signal handler has called the current code, since the innermost call of `below`."""
+    installed = _installed_handlers()
+    frame = sys._getframe(1)
+    while frame.f_back is not None and frame.f_code is not below:
+        if frame.f_code in installed or _is_handler(frame, frame.f_back, _ALL_SIGNALS):
+            return True
+        frame = frame.f_back
     return False
 
 
@@ -58,7 +69,7 @@ def is_signal(error: BaseException) -> bool:
     """
     if isinstance(error, KeyboardInterrupt) or is_from_handler(error):
         return True
-    installed = [_code_of(handler) for handler in filter(callable, map(_signal.getsignal, _ALL_SIGNALS))]
+    installed = _installed_handlers()
     trace = error.__traceback__
     while trace is not None:
         if trace.tb_frame.f_code in installed:
@@ -92,6 +103,10 @@ def _linked(error: BaseException, seen: set[int]) -> Iterator[BaseException]:
         waiting += (argument for argument in found.args if isinstance(argument, BaseException))
         if isinstance(found, BaseExceptionGroup):
             waiting += found.exceptions
+
+
+def _installed_handlers() -> list[CodeType | None]:
+    return [_code_of(handler) for handler in filter(callable, map(_signal.getsignal, _ALL_SIGNALS))]
 
 
 def _code_of(handler: object) -> CodeType | None:

@@ -4,11 +4,10 @@ import asyncio
 import csv
 import io
 import itertools
-import sqlite3
+import signal
 import tempfile
-from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial, wraps
 from unittest.mock import MagicMock
 
@@ -53,8 +52,14 @@ async def gather_then_write(tx):
     await tx.put("late", 1)
 
 
+async def read_then_wait(tx):
+    await tx.get("a")
+    await asyncio.sleep(WAIT_S)
+    await tx.put("late", 1)
+
+
 def in_task(make):
-    return lambda tx: asyncio.create_task(make(tx)).add_done_callback(lambda task: task.exception())
+    return lambda tx: asyncio.create_task(make(tx)).add_done_callback(lambda task: task.cancelled() or task.exception())
 
 
 FORGOTTEN = {
@@ -69,6 +74,7 @@ FORGOTTEN = {
     "pop": lambda tx: tx.deque("deque").popleft(),
     "task": in_task(lambda tx: tx.incr("total")),
     "task that reads first": in_task(read_then_write),
+    "task that waits for something else": in_task(read_then_wait),
     "task that gathers first": in_task(gather_then_write),
 }
 
@@ -307,70 +313,47 @@ def with_conflict(kv, function):
     return conflicting
 
 
-def all_or_nothing(rows):
-    with suppress(UsageError):
-        return list(rows)
-
-
 class Pipe(io.BytesIO):
     def seekable(self):
         return False
 
 
-USED_UP = {
-    "map": (lambda: map(str.upper, "ab"), list),
-    "generator": (lambda: (letter for letter in "ab"), list),
-    "csv": (lambda: csv.DictReader(["name", "ada"]), list),
-    "lines": (lambda: Pipe(b"a\nb\n"), list),
-    "read": (lambda: Pipe(b"ab"), lambda file: file.readable() and file.read()),
-    "next": (lambda: iter("a"), next),
-    "caught": (lambda: iter("ab"), all_or_nothing),
+async def letters():
+    yield "a"
+
+
+ITERATORS = {
+    "map": lambda: map(str.upper, "ab"),
+    "generator": lambda: (letter for letter in "ab"),
+    "csv": lambda: csv.DictReader(["name", "ada"]),
+    "pipe": lambda: Pipe(b"a\nb\n"),
+    "asynchronous": letters,
 }
 
 
-@pytest.mark.parametrize("name", USED_UP)
-def test_iterator_that_an_earlier_run_has_used_up_is_refused(kv, name):
-    make, use = USED_UP[name]
-    with pytest.raises(UsageError, match="'rows' is an iterator"):
-        kv.transact(with_conflict(kv, lambda rows: use(rows)), rows=make())
-    assert not kv.exists("result")
-    assert kv.transact(lambda tx, rows: use(rows), make()) == use(make()), "one run is right"
+@pytest.mark.parametrize("name", ITERATORS)
+def test_iterator_is_refused_before_the_function_runs(cluster, kv, name):
+    function = MagicMock()
+    rows = ITERATORS[name]()
+    for call in (
+        lambda: kv.transact(function, rows),
+        lambda: kv.transact(function, rows=rows),
+        lambda: kv.transact(partial(function, rows)),
+        lambda: kv.transact(partial(function, rows=rows)),
+        lambda: transact_async(cluster, function, rows),
+    ):
+        with pytest.raises(UsageError, match="pass a list"):
+            call()
+    function.assert_not_called()
 
 
-def test_iterator_that_partial_has_bound_is_an_argument_too(kv):
-    with pytest.raises(UsageError, match="'rows' is an iterator"):
-        kv.transact(partial(with_conflict(kv, lambda rows: list(rows)), rows=iter("ab")))
+def test_arguments_that_partial_has_bound_come_before_the_transaction(kv):
     assert kv.transact(partial(lambda first, tx, last: [first, tx.get("a"), last], 1), 2) == [1, None, 2]
 
 
-def test_asynchronous_iterator_that_an_earlier_run_has_used_up_is_refused(cluster, kv):
-    async def letters():
-        yield "a"
-
-    async def function(tx, rows):
-        if await tx.get("hot") is None:
-            kv.incr("hot")
-        tx.put("result", [row async for row in rows])
-
-    with pytest.raises(UsageError, match="argument 1"):
-        transact_async(cluster, function, letters())
-    assert not kv.exists("result")
-
-
-class Restarting:
-    def __iter__(self):
-        self.left = ["a", "b"]
-        return self
-
-    def __next__(self):
-        if not self.left:
-            raise StopIteration
-        return self.left.pop(0)
-
-
-class Invoices(Restarting):
-    def __str__(self):
-        return "INV-1"
+class Log(io.StringIO):
+    def readable(self):
+        return False
 
 
 def lines_of(file):
@@ -382,12 +365,10 @@ def lines_of(file):
 
 STILL_RIGHT = {
     "file": (lambda: io.BytesIO(b"a\n"), lines_of, ["a\n"]),
-    "special methods": (Invoices, str, "INV-1"),
-    "empty": (lambda: iter(()), list, []),
-    "unused": (lambda: (letter for letter in "ab"), lambda rows: isinstance(rows, Generator), True),
+    "range": (lambda: range(2), list, [0, 1]),
+    "file that is only written": (Log, lambda file: file.write("a"), 1),
     "ids": (itertools.count, next, 1),
     "rewound": (lambda: io.StringIO("a\n"), lambda file: [file.seek(0), *file], [0, "a\n"]),
-    "restarting": (Restarting, list, ["a", "b"]),
     "mock": (MagicMock, lambda mock: [type(mock).__name__, *mock], ["MagicMock"]),
 }
 
@@ -414,47 +395,52 @@ def test_file_that_a_run_appends_to_is_not_rewound(kv):
     assert log.getvalue() == "run\nrun\n"
 
 
-def test_reader_whose_file_each_run_rewinds_is_accepted(kv):
-    file = io.StringIO("a\n")
-    kv.transact(with_conflict(kv, lambda file, rows: [file.seek(0), *rows]), file, csv.reader(file))
-    assert kv.get("result") == [0, ["a"]]
-
-
-def test_database_cursor_that_each_run_executes_is_accepted(kv):
-    def query(cursor):
-        cursor.execute("select 1")
-        return list(cursor)
-
-    with closing(sqlite3.connect(":memory:")) as database:
-        kv.transact(with_conflict(kv, query), database.cursor())
-    assert kv.get("result") == [(1,)]
-
-
-def test_items_that_a_later_run_skips_cause_a_warning(kv):
-    with pytest.warns(RuntimeWarning, match="skipped"):
-        kv.transact(with_conflict(kv, next), iter("abc"))
-    assert kv.get("result") == "b"
-
-
 # --- nesting ----------------------------------------------------------------------------------------------------------
 
 
-def test_nested_transaction_commits_by_itself_with_a_warning(kv):
-    with pytest.warns(RuntimeWarning, match="inside a transaction") as caught:
-        kv.transact(lambda _: kv.transact(lambda tx: tx.put("inner", 1)))
-    assert (caught[0].filename, kv.get("inner")) == (__file__, 1)
+def charge(tx):
+    return tx.incr("charged", 40)
 
 
-def test_only_a_nested_transaction_of_the_same_client_warns(cluster, kv):
+@pytest.mark.parametrize("is_same_client", [True, False])
+def test_nested_transaction_fails_the_outer_one_although_its_error_is_caught(cluster, kv, is_same_client):
+    def buy(tx, inner):
+        tx.put("order", 1)
+        with suppress(UsageError):
+            inner.transact(charge)
+
+    with cluster.client(timeout_s=WAIT_S) as other, pytest.raises(UsageError, match="do not nest"):
+        kv.transact(buy, kv if is_same_client else other)
+    assert kv.count() == 0
+
+
+def test_only_tasks_within_a_running_function_count_as_nested(cluster, kv):
     async def main():
         async with AsyncClient(cluster.manager, WAIT_S) as client:
-            await asyncio.gather(*(client.transact(lambda tx: tx.incr("concurrent")) for _ in range(3)))
-            await client.transact(lambda _: kv.transact(lambda tx: tx.incr("other client")))
-            with pytest.warns(RuntimeWarning, match="inside a transaction"):
-                await client.transact(lambda _: client.transact(lambda tx: tx.incr("nested")))
+            has_committed = asyncio.Event()
+
+            async def charge_later():
+                await has_committed.wait()
+                await client.transact(charge)
+
+            await asyncio.gather(*(client.transact(charge) for _ in range(3)))
+            (task,) = await client.transact(lambda _: [asyncio.create_task(charge_later())])
+            has_committed.set()
+            await task
+            with pytest.raises(UsageError, match="do not nest"):
+                await client.transact(lambda _: asyncio.gather(client.transact(charge)))
 
     asyncio.run(main())
-    assert kv.mget(["concurrent", "other client", "nested"]) == [3, 1, 1]
+    assert kv.get("charged") == 160
+
+
+def test_signal_handler_may_run_a_transaction_while_it_interrupts_another(kv):
+    previous = signal.signal(signal.SIGUSR2, lambda *_: kv.transact(charge))
+    try:
+        kv.transact(lambda tx: (tx.put("order", 1), signal.raise_signal(signal.SIGUSR2)))
+    finally:
+        signal.signal(signal.SIGUSR2, previous)
+    assert kv.mget(["order", "charged"]) == [1, 40]
 
 
 # --- limits -----------------------------------------------------------------------------------------------------------

@@ -21,8 +21,7 @@ These keep a function that is written wrongly from committing a part of its writ
     completeness       calls that have failed halfway
     async_calls        calls that were not awaited
     deferred_results   generators and coroutines that were returned instead of run
-    arguments          files that an earlier run has read
-    iterators          other arguments that an earlier run has used up
+    arguments          files and iterators that an earlier run would have used up
 
 None does I/O. They are procedures (`zkv.client.plans`), which both clients and the simulator run.
 """

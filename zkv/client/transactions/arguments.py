@@ -1,17 +1,15 @@
-"""Give each run of a function the same arguments, or notice that it cannot have them.
-
-A file that can seek is rewound. Any other iterator is watched (`zkv.client.transactions.iterators`).
-"""
+"""Give each run of a function the same arguments. A file that can seek is rewound, and other iterators are refused."""
 
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import count, cycle
 from typing import Any, Final, NamedTuple
 
-from zkv.client.transactions.iterators import Consumption, watched
+from zkv.errors import UsageError
 
 _PLAIN: Final = frozenset((str, bytes, int, float, bool, type(None), tuple, list, dict, set))
 """The common types that are neither files nor iterators."""
@@ -47,57 +45,49 @@ def _input_file(argument: Any) -> _InputFile | None:
     return None
 
 
+def _can_be_used_up(argument: Any) -> bool:
+    """Return whether a run can take items from an argument, so that the next run misses them."""
+    if isinstance(argument, count | cycle):  # they never end, and serve as sources of ids
+        return False
+    if isinstance(argument, io.IOBase):
+        return not argument.closed and argument.readable()
+    return isinstance(argument, Iterator) != isinstance(argument, AsyncIterator)  # a mock claims to be both
+
+
 class BoundFunction:
     """The function of a transaction with its arguments, including those that `functools.partial` has bound."""
 
     def __init__(self, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        self._files: list[_InputFile] = []
-        self._consumptions: list[Consumption] = []
-        self._has_run = False
-        self._before: list[Any] = []
-        if type(function) is partial:
-            self._before = [self._add(value, "an argument of partial()") for value in function.args]
-            kwargs = function.keywords | dict(kwargs)
-            function = function.func
+        """Raises UsageError if an argument is an iterator."""
         self._function = function
+        self._args = args
+        self._kwargs = kwargs
+        self._files: list[_InputFile] = []
+        self._has_run = False
+        arguments = [*args, *kwargs.values()]
+        if type(function) is partial:
+            arguments += (*function.args, *function.keywords.values())
+            function = function.func
         self.code_id: int | None = id(getattr(function, "__code__", type(function)))
         """The same for all calls of one function, even if it is a closure that is created for each."""
-        self._after = args
-        self._kwargs = kwargs
-        if not _PLAIN.issuperset(map(type, (*args, *kwargs.values()))):
-            self._after = [self._add(value, f"argument {number} after `tx`") for number, value in enumerate(args, 1)]
-            self._kwargs = {name: self._add(value, f"the argument {name!r}") for name, value in kwargs.items()}
+        for argument in arguments:
+            if type(argument) not in _PLAIN:
+                self._check(argument)
 
     def __call__(self, tx: object) -> Any:
-        return self._function(*self._before, tx, *self._after, **self._kwargs)
+        if self._has_run:
+            for file in self._files:
+                file.rewind()
+        self._has_run = True
+        return self._function(tx, *self._args, **self._kwargs)
 
-    def _add(self, argument: Any, name: str) -> Any:
-        """Track an argument if it is a file or an iterator, and return what the function gets in its place."""
+    def _check(self, argument: Any) -> None:
         file = _input_file(argument)
         if file is not None:
             self._files.append(file)
-            return argument
-        argument, consumption = watched(argument, name)
-        if consumption is not None:
-            self._consumptions.append(consumption)
-        return argument
-
-    def begin_run(self) -> None:
-        """Discard the previous run, if any."""
-        # An iterator may read one of the files, and would then take its first line for another row.
-        if self._has_run and not any(consumption.is_taken for consumption in self._consumptions):
-            for file in self._files:
-                file.rewind()
-        for consumption in self._consumptions:
-            consumption.begin_run()
-        self._has_run = True
-
-    def end_run(self) -> None:
-        """Raise UsageError, or warn, if the run has missed items."""
-        for consumption in self._consumptions:
-            consumption.end_run()
-
-    def release(self) -> None:
-        """Stop watching, because the transaction has committed and its result may hold a proxy."""
-        for consumption in self._consumptions:
-            consumption.reset()
+        elif _can_be_used_up(argument):
+            raise UsageError(
+                f"an argument of the transaction is an iterator ({type(argument).__name__}), so a second run of the "
+                "function would miss the items that the first has taken: pass a list, such as list(items) or "
+                "list(islice(items, 100))"
+            )

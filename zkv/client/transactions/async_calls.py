@@ -2,6 +2,7 @@
 
 A call that was not awaited is harmless if it only reads. To tell, the transaction first stops accepting writes, and
 then lets all such calls run: one that tries to write fails the attempt, and so does a task that continues with a write.
+A task that has used the transaction and still runs after that fails the attempt too, since it may write at any time.
 """
 
 from __future__ import annotations
@@ -60,6 +61,11 @@ class AsyncCalls:
         reservation = ExitStack()
         reservation.callback(self._reservations[stored].release)
         return reservation
+
+    @property
+    def has_running_task(self) -> bool:
+        """Whether a task that has made a call could make another one, because it has not ended or been cancelled."""
+        return not all(task.done() or task.cancelling() for task in self._other_tasks)
 
     async def settle(self) -> None:
         """Wait for the calls in flight, and run those that were never awaited. Each ends by the deadline."""

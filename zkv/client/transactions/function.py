@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import inspect
-import warnings
 from collections.abc import Generator
 from contextvars import ContextVar
 from types import FunctionType
 from typing import Any, Final
 
+from zkv._signals import is_in_handler
 from zkv.client.plans import Invoke, PlanRunner, Step
 from zkv.client.transactions.arguments import BoundFunction
 from zkv.client.transactions.commit import TransactionAttempt
@@ -16,7 +16,6 @@ from zkv.client.transactions.coordinator import Committed, Coordinator
 from zkv.client.transactions.deferred_results import find_deferred
 from zkv.client.transactions.footprint import Footprint
 from zkv.client.transactions.interface import Transaction, TransactionOperations
-from zkv.client.transactions.iterators import original
 from zkv.errors import UsageError
 from zkv.values.codes import short
 
@@ -25,19 +24,18 @@ _ENCLOSING: Final[ContextVar[tuple[TransactionOperations, ...]]] = ContextVar("z
 
 
 def check_call(client: object, function: Any) -> None:
-    """Raise UsageError unless `function` can be the function of a transaction, and warn if it is nested in another."""
+    """Raise UsageError unless `function` can be the function of a transaction, and the call is not inside another."""
     if not callable(function) or _yields(function):
         raise UsageError(
             f"function must be a callable that takes the transaction and does not yield, not {short(function)}"
         )
-    enclosing = _ENCLOSING.get()
-    if enclosing and any(tx._client is client and tx._is_open for tx in enclosing):
-        warnings.warn(
-            "transact() inside a transaction starts a separate one, which commits by itself and again whenever the "
-            "outer function runs again: call the inner function with the outer `tx` instead",
-            RuntimeWarning,
-            stacklevel=3,
-        )
+    for tx in _ENCLOSING.get():
+        # A signal handler is no part of the function that it interrupts, and does not run again with it.
+        if tx._is_open and not is_in_handler(below=_call.__code__):
+            raise tx._completeness.refuse(
+                "transactions do not nest, because the inner one would commit again whenever the outer function runs "
+                "again: call the inner function with the outer `tx`, or call transact after the outer one has returned"
+            )
 
 
 def _yields(function: Any) -> bool:
@@ -54,7 +52,6 @@ def run_function(
     def body(footprint: Footprint, attempt: TransactionAttempt) -> Generator[Step, Any, Any]:
         tx = front_end(client, coordinator, footprint, attempt)
         enclosing = _ENCLOSING.get()
-        function.begin_run()  # rewinds the files among the arguments, and watches the iterators
         try:
             _ENCLOSING.set((*enclosing, tx))
             result = yield Invoke(lambda: _call(function, tx))
@@ -64,13 +61,11 @@ def run_function(
         finally:
             tx._is_open = False
             _ENCLOSING.set(enclosing)
-        function.end_run()  # raises or warns if this run has missed items of an iterator
         return result
 
     coordinator.contender.function = function.code_id
     committed: Committed = yield from coordinator.run(body)
-    function.release()
-    return original(committed.result)  # the result may be the proxy of a watched iterator
+    return committed.result
 
 
 def _check_result(result: Any, tx: TransactionOperations) -> None:

@@ -377,6 +377,10 @@ class AsyncTransaction(TransactionOperations, AwaitingCollections, Awaiting):
         self._has_returned = True  # calls that were not awaited may still read, but a write fails the attempt
         yield Invoke(self._async_calls.settle)
         yield from super()._finish()
+        if self._async_calls.has_running_task:
+            raise UsageError(
+                "a task that has used `tx` was not awaited before the function returned: await or cancel it"
+            )
 
     def queue(self, name: str) -> AsyncTransactionQueue:
         """Return the work queue called `name`, to put and complete jobs when the transaction commits."""
