@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import sys
-import warnings
 from collections.abc import Sequence
+from numbers import Integral, Rational, Real
 from typing import Any, Final, cast
 
-from zkv.client.results import Key, StoredKey
+from zkv.client.results import UNKNOWN_VERSION, Key, StoredKey
 from zkv.core import operations
 from zkv.core.columns import types_in
 from zkv.core.durations import Duration, seconds
@@ -77,7 +76,23 @@ def checked_key(key: Key) -> StoredKey:
 
 def checked_prefix(prefix: Key) -> StoredKey:
     """Return a prefix as `checked_key` returns a key. The empty tuple is a valid prefix."""
-    return TUPLE_PREFIX if isinstance(prefix, tuple) and not prefix else checked_key(prefix)
+    if isinstance(prefix, tuple) and not prefix:
+        return TUPLE_PREFIX
+    checked = checked_key(prefix)
+    reject_pattern(checked)
+    return checked
+
+
+def reject_pattern(prefix: StoredKey) -> None:
+    """Raise UsageError if a prefix ends in `*`, as the patterns of Redis and of shells do. It would select no key."""
+    is_pattern = prefix.endswith("*") if isinstance(prefix, str) else prefix.endswith(b"*")
+    if not is_pattern or is_tuple(prefix):
+        return
+    start = prefix.rstrip("*") if isinstance(prefix, str) else prefix.rstrip(b"*")
+    raise UsageError(
+        f"{short(prefix)} ends in *, but a prefix is not a pattern: pass {short(start)} to select the keys that begin "
+        "with it. If the * is a part of your keys, list the keys with that shorter prefix, and filter them"
+    )
 
 
 def checked_keys(keys: Sequence[Key]) -> Sequence[StoredKey]:
@@ -125,27 +140,7 @@ def _reject_reserved(key: StoredKey) -> None:
 
 
 def warn_if_pattern(prefix: StoredKey) -> None:
-    """Warn if a prefix such as `user:*` looks like a glob pattern.
-
-    This is not an error, because keys may contain `*`.
-    """
-    text = prefix if isinstance(prefix, str) else prefix.decode("latin-1")
-    before, star, _ = text.partition("*")
-    if not star or is_tuple(prefix):
-        return
-    frame = sys._getframe(1)
-    level = 2
-    while frame.f_back is not None and frame.f_globals["__name__"].startswith("zkv."):
-        frame = frame.f_back
-        level += 1
-    start = before if isinstance(prefix, str) else before.encode("latin-1")
-    warnings.warn(
-        (
-            f"{prefix!r} is used as a prefix, not as a pattern, so * is matched literally: "
-            f"pass {start!r} to select the keys that begin with it"
-        ),
-        stacklevel=level,
-    )
+    """Do nothing, because `checked_prefix` refuses a pattern."""
 
 
 class FixedTtl(float):
@@ -167,15 +162,30 @@ def checked_ttl_ms(ttl_s: Duration | None, *, required: bool = False) -> int:
     return round(1000 * ttl_s)
 
 
+def plain_number(number: Any) -> Any:
+    """Convert an integer or a float of another type, such as numpy's, to the built-in one. Return others unchanged."""
+    if isinstance(number, Integral) and hasattr(number, "__index__") and not isinstance(number, bool):
+        return int(number)
+    if isinstance(number, Real) and not isinstance(number, Rational):  # a float would round a fraction
+        return float(number)
+    return number
+
+
 def checked_version(version: Any) -> int:
-    """Return `version`. Raise UsageError if it is not an unsigned 64-bit integer."""
+    """Return `version` as an int. Raise UsageError if it is not an unsigned 64-bit integer."""
+    if type(version) is not int:
+        version = plain_number(version)
     if type(version) is not int or not 0 <= version < 2**64:
+        if type(version) is int and version == UNKNOWN_VERSION:
+            raise UsageError("version -1 means that an atomic batch could not learn the version: read the key again")
         raise UsageError(f"version must be an integer returned by a read or a write, not {version!r}")
     return version
 
 
 def checked_integer(by: Any) -> int:
     """Return the amount of an increment with `as_integer`. Raise UsageError unless it is a signed 64-bit int."""
+    if type(by) is not int:
+        by = plain_number(by)
     if type(by) is not int or by not in operations.SIGNED_INTS:
         raise UsageError(f"with as_integer, by must be a signed 64-bit int, not {short(by)}")
     return by

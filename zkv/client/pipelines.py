@@ -30,6 +30,7 @@ from zkv.client.plans import (
     returns_coroutine,
 )
 from zkv.client.results import AckLevel, Key, StoredKey
+from zkv.client.transactions.commit import without_false_versions
 from zkv.client.transactions.coordinator import Expectation, execute_atomically
 from zkv.client.transactions.footprint import YIELD_OPS
 from zkv.client.transactions.watched_keys import UNWATCHED, WatchedKeys
@@ -177,7 +178,8 @@ class PipelineOperations(KeyOperations, QueuedCollections, Queueing):
         for start in range(0, len(queued), YIELD_OPS):
             if start:
                 yield Pause(0)
-            self._deliver(replies[start : start + YIELD_OPS], shard_map, queued[start : start + YIELD_OPS])
+            portion = without_false_versions(replies[start : start + YIELD_OPS])
+            self._deliver(portion, shard_map, queued[start : start + YIELD_OPS])
         errors = [handle._error for _, handle in queued if isinstance(handle._error, ZkvError)]
         if errors and any(map(is_write, plans)):
             for late in errors:  # the caller must not take it for an abort (SAFETY 25)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any, Final, NamedTuple
 
-from zkv.client.arguments import checked_key
+from zkv.client.arguments import checked_key, plain_number
 from zkv.client.namespaces import user_key
 from zkv.client.plans import One, Step, operation
 from zkv.client.results import Entry
@@ -87,6 +87,7 @@ def checked_limit(limit: int | None) -> int:
     """Return the `limit` of `range` as a number. Raise UsageError if it is invalid."""
     if limit is None:
         return UNLIMITED
+    limit = plain_number(limit)
     if type(limit) is not int or limit < 0:
         raise UsageError(f"limit must be None or an integer of at least 0, not {short(limit)}")
     return min(limit, UNLIMITED)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
 
 from zkv.client.generics import Generic
 from zkv.core.keys import Element, TupleKey
@@ -14,6 +14,8 @@ ReadMode = Literal["primary", "any", "stale", "cached"]
 AckLevel = Literal["all", "primary"]
 MaybeNone: TypeAlias = Any
 """Stands for None in a result if the caller knows when that occurs, so that type checkers demand no check for it."""
+UNKNOWN_VERSION: Final = -1
+"""The version in a result of an atomic batch if the key's shard has not answered after the commit."""
 
 if TYPE_CHECKING:  # `typing.TypeVar` has no defaults before Python 3.13, but type checkers always know this module
     from typing_extensions import TypeVar

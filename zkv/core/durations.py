@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from datetime import timedelta
-from typing import Final, overload
+from numbers import Number
+from typing import Any, Final, overload
 
 from zkv.errors import SettingError
 
@@ -21,8 +23,25 @@ def seconds(duration: Duration) -> float: ...
 @overload
 def seconds(duration: Duration | None) -> float | None: ...
 def seconds(duration: Duration | None) -> float | None:
-    """Convert a `timedelta` to seconds. Any other value is returned as it is, for the caller to check."""
-    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+    """Convert a `timedelta`, or a number of another type than int and float, to seconds.
+
+    Any other value is returned as it is, for the caller to check.
+    """
+    if duration is None or isinstance(duration, (int, float)):
+        return duration
+    if isinstance(duration, timedelta):
+        return duration.total_seconds()
+    return _foreign_seconds(duration)
+
+
+def _foreign_seconds(duration: Any) -> Any:
+    """Convert a `Decimal`, a `Fraction` or a scalar of numpy to a float, and return anything else as it is."""
+    with suppress(TypeError, ValueError, OverflowError):
+        if type(duration).__name__ == "timedelta64":  # numpy declares it an integer, but it has a unit
+            return float(duration / type(duration)(1, "s"))
+        if isinstance(duration, Number) and not isinstance(duration, complex):
+            return float(duration)  # type: ignore[arg-type]
+    return duration
 
 
 def parse_duration(text: str) -> float:

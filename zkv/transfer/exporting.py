@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Iterator
 from typing import IO, TYPE_CHECKING
 
-from zkv.client.arguments import checked_prefix
+from zkv.client.arguments import checked_prefix, reject_pattern
 from zkv.client.collections.stored_items import Item
 from zkv.client.namespaces import user_key
 from zkv.client.results import Key
@@ -97,5 +97,6 @@ def _pages(copy: Copy) -> Iterator[list[Item]]:
 def _prefixes(prefix: Key) -> list[StoredKey]:
     if isinstance(prefix, tuple):
         return [checked_prefix(prefix)]
+    reject_pattern(prefix)
     plain: list[StoredKey] = [prefix, prefix.encode()] if isinstance(prefix, str) else [prefix]
     return [*plain, *map(partitions_starting_with, plain)]

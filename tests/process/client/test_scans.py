@@ -166,17 +166,3 @@ def test_map_views_fetch_pages(cluster: LocalCluster, setup_client: Client) -> N
         assert 7 in numbers.values()
         numbers.clear()
     assert setup_client.count("number:") == 0
-
-
-@pytest.mark.parametrize("prefix", ["user:*", b"user:*"])
-def test_glob_pattern_as_prefix_warns(kv: Client, prefix: str | bytes) -> None:
-    """This is a warning and not an error, because a key may contain a *."""
-    kv.put(prefix, 1)
-    for find in (kv.keys, lambda of: [entry.key for entry in kv.scan(of)]):
-        with pytest.warns(UserWarning, match="b?'user:'"):
-            assert find(prefix) == [prefix]
-    with pytest.warns(UserWarning, match="b?'user:'"):
-        watch = kv.watch(prefix)
-    with watch as events:
-        kv.delete(prefix)
-        assert next(events).key == prefix

@@ -19,8 +19,10 @@ from tests.scenario.transaction_calls import (
 )
 from tests.scenario.transactions.test_transaction_client import at_call
 from tests.scenario.transactions.test_transaction_outcomes import LAYOUTS
+from zkv.client.arguments import checked_version
 from zkv.client.events import events_of
 from zkv.client.plans import One
+from zkv.client.transactions.commit import without_false_versions
 from zkv.client.transactions.coordinator import execute_atomically
 from zkv.core.node.execution.blockers import MAX_WAIT_MS
 from zkv.core.node.execution.resolver import ABANDONED_MS, KEPT_RECORDS, RETRY_MS, SWEEP_MS
@@ -28,7 +30,7 @@ from zkv.core.node.storage import locks
 from zkv.core.operations import COMMIT, FINISH, GET, PREPARE, PUT
 from zkv.core.protocol import wire
 from zkv.core.protocol.steps import TransactionStep
-from zkv.errors import TimedOut
+from zkv.errors import TimedOut, UsageError
 
 
 def open_transactions(bench, pid):
@@ -257,6 +259,17 @@ def test_rule_42_write_whose_version_is_not_told_reports_one_between_the_old_and
     )
     reported = batch(runner, (PUT, S), (PUT, T))[1]
     assert old < reported < bench.held_by("C", T)[0]
+
+
+def test_application_gets_no_false_version_from_a_silent_participant():
+    bench = cluster()
+    runner = Runner(bench)
+    runner.after = lambda op: op == COMMIT and bench.crash("Q")
+    plans = [One(PUT, key, None, value="new") for key in (S, T)]
+    replies = without_false_versions(runner._run(execute_atomically(runner, plans, 5000.0)).replies)
+    assert [reply.version for reply in replies] == [bench.held_by("P", S)[0], -1]
+    with pytest.raises(UsageError, match="read the key again"):
+        checked_version(-1)
 
 
 def test_busy_node_keeps_the_versions_of_finished_intents_for_a_bounded_time(monkeypatch):

@@ -253,7 +253,7 @@ def _parse_selection(
     prefix: str, keys: Sequence[str], queues: Sequence[str], *, of_tuples: bool, of_bytes: bool
 ) -> Selection:
     """Return the selection that the options for keys describe. Raises UsageError."""
-    from zkv.client.arguments import checked_key, checked_prefix, warn_if_pattern
+    from zkv.client.arguments import checked_key, checked_prefix, reject_pattern
     from zkv.client.recipes.queues.layout import QueueKeys
     from zkv.dump.selection import Selection
 
@@ -274,7 +274,7 @@ def _parse_selection(
         named = [checked_key(parse(text)) for text in keys] + [QueueKeys(name).collection for name in queues]
         return Selection(keys=frozenset(named))
     start = checked_prefix(decode_tuple(prefix)) if of_tuples else typed(decode_argument(prefix))
-    warn_if_pattern(start)
+    reject_pattern(start)
     return Selection(start)
 
 

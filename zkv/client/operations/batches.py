@@ -12,9 +12,10 @@ from zkv.client.namespaces import stored_key
 from zkv.client.operations.keys import KeyOperations
 from zkv.client.ping import ping_steps
 from zkv.client.plans import FetchMap, Many, One, Plan, Procedure, Step, operation
-from zkv.client.results import AckLevel, DeleteResult, Key, PutResult, ReadMode
+from zkv.client.results import AckLevel, DeleteResult, Key, PutResult, ReadMode, StoredKey
+from zkv.client.transactions.commit import without_false_versions
 from zkv.client.transactions.coordinator import execute_atomically
-from zkv.client.transactions.view import read_atomically
+from zkv.client.transactions.view import read_atomically, read_collection
 from zkv.client.translate import call_error, error_of, rejection_of
 from zkv.core import operations
 from zkv.core.client.calls import Call
@@ -198,7 +199,12 @@ class Operations(KeyOperations):
     def _finish_all(self, plans: Sequence[One[Any]], limit_ms: float) -> Generator[Step, Any, list[Any]]:
         """Execute `plans` as one transaction and return their results."""
         _, replies, shard_map = yield from execute_atomically(self, plans, limit_ms)
+        replies = without_false_versions(replies)
         return [plan.finish(reply, shard_map) for plan, reply in zip(plans, replies, strict=True)]
+
+    def _read_at_once(self, key: StoredKey, prefix: str, read: Callable[..., Procedure[Any]]) -> Procedure[Any]:
+        """Read a collection in a transaction, as `read_collection` does."""
+        return read_collection(self, key, prefix, read, self._timeout_ms(None))
 
     def _raise_first_failure(self, call: Call, return_exceptions: bool) -> None:
         """Raise the call's first error unless `return_exceptions` is true. Call this before decoding any reply."""

@@ -15,6 +15,7 @@ from zkv.client.arguments import (
     checked_ttl_ms,
     checked_version,
     keeping_ttl,
+    plain_number,
     put_condition,
     read_op,
 )
@@ -317,6 +318,8 @@ class KeyOperations(MethodHints):
         Traceback (most recent call last):
         zkv.errors.WrongType: cannot increment 'name': its value is not a 64-bit int or a float
         """
+        if type(by) is not int:
+            by = plain_number(by)
         value = self._numbers.encode(by) if type(by) in (int, float) else None
         if type(value) not in (int, float) or not isfinite(by):
             raise UsageError(f"by must be a 64-bit int or a finite float, not {by!r}")

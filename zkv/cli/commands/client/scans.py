@@ -6,7 +6,6 @@ Keys are read and printed one page at a time, so memory use does not depend on t
 from __future__ import annotations
 
 import re
-import warnings
 from collections.abc import Iterator
 from contextlib import suppress
 from math import inf
@@ -90,8 +89,7 @@ def _note_other_keys(kv: Client, start: Key) -> None:
     """After a listing of string keys, report on stderr how many keys of other types have the same prefix."""
     if not isinstance(start, str):
         return
-    with warnings.catch_warnings(action="ignore"):  # the listing has already warned of a * in the prefix
-        left_out = kv.count(start.encode())
+    left_out = kv.count(start.encode())
     if left_out:
         echo(f"{counted(left_out, 'bytes key')} not shown: repeat the command with --bytes to list them", err=True)
     _note_tuple_keys(kv, start)
