@@ -88,12 +88,13 @@ def test_waiting_pops_of_a_sorted_set_receive_each_member_once(kv):
         assert [pop.result() for pop in pops] == [[("low", 1)], [("high", 2)]]
 
 
+@pytest.mark.parametrize("owner", OWNERS)
 @pytest.mark.parametrize("method", ["pop", "popleft"])
-def test_positional_timeout_works_and_warns_at_the_callers_line(kv, method):
-    kv.deque("d").append("item")
-    with pytest.warns(RuntimeWarning, match="as a timeout, not as an index") as caught:
-        assert getattr(kv.deque("d"), method)(0) == "item"
-    assert caught[0].filename == __file__
+def test_pop_with_a_positional_argument_is_refused_and_removes_nothing(kv, owner, method):
+    kv.deque("d").extend("ab")
+    with pytest.raises(UsageError, match=r"popleft\(\) for the first item"):
+        OWNERS[owner](kv, lambda it: getattr(it.deque("d"), method)(0))
+    assert list(kv.deque("d")) == ["a", "b"]
 
 
 @pytest.mark.parametrize("owner", OWNERS)

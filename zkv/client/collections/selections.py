@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 from zkv.client.collections.elements import checked_count, checked_index, checked_number, packed_element
+from zkv.client.plans import Procedure
 from zkv.core.keys import END, NUMBER_BYTES, Element, pack_element
 
 
@@ -48,6 +50,18 @@ class Selection(NamedTuple):
             high = self.high
         stop = None if self.is_by_member and self.stop is None else remaining
         return self._replace(low=low, high=high, start=0, stop=stop)
+
+    def read(self, call: Callable[..., Procedure[Any]]) -> Procedure[list[bytes]]:
+        """Return the places of the selected items. `call` takes a verb and its arguments, and reads one page."""
+        verb = "members" if self.is_by_member else "page"
+        places, remaining = yield from call(verb, *self.arguments)
+        found: list[bytes] = places
+        rest = self
+        while remaining:
+            rest = rest.after(found[-1], remaining)
+            places, remaining = yield from call(verb, *rest.arguments)
+            found += places
+        return found
 
 
 def by_rank(start: int | None, stop: int | None, reverse: bool) -> Selection:
