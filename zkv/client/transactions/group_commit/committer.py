@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from zkv.client.contention.shared import SharedState
 from zkv.client.plans import Procedure
-from zkv.client.results import StoredKey
 from zkv.client.transactions.commit import Conflict, TransactionAttempt
 from zkv.client.transactions.contender import LATE_CLEANUP_S
 from zkv.client.transactions.footprint import Footprint
-from zkv.client.transactions.group_commit.groups import CommitGroup, Member
+from zkv.client.transactions.group_commit.groups import CommitGroup
 from zkv.core import operations
 from zkv.core.client.calls import OpResult
-from zkv.core.protocol.steps import INDEPENDENT, Op
 from zkv.errors import ZkvError
 
 IDLE_MS: Final = 15.0
@@ -68,7 +66,7 @@ class GroupCommitter:
         attempt = self._attempt
         whole = Footprint()
         for member in group.members:
-            whole.ops += _marked_ops(member, group.reads)
+            whole.ops += member.ops
             if member.footprint.needs_versions:
                 whole.needs_versions = True
             for key, version in member.reads.items():
@@ -129,14 +127,3 @@ class GroupCommitter:
         """Return the timeout of an ABORT or FINISH, for which all members wait."""
         left_s = (self.group.prepare_by_ms - self._shared.clock()) / 1000
         return max(left_s, LATE_CLEANUP_S + self._shared.round_trip_bound_ms() / 1000)
-
-
-def _marked_ops(member: Member, read_by_group: Container[StoredKey]) -> list[Op]:
-    """Return a member's operations, marked so that a flush does not judge them by the reads of other members."""
-    ops = list(member.ops)
-    for place, op in enumerate(ops):
-        if op.op not in (operations.PUT, operations.PUT_VALUE) or op.key not in read_by_group:
-            continue
-        if op.key not in member.reads and op.key not in member.pending_keys:
-            ops[place] = op._replace(operand=INDEPENDENT)
-    return ops

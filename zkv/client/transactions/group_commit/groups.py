@@ -74,8 +74,6 @@ class Member:
         self.ops = ops
         self.reads = dict(footprint.reads)
         """The versions that the commit must validate."""
-        self.pending_keys: Collection[StoredKey] = ()
-        """The keys of which it has read the pending writes of other members."""
         self.prepare_by_ms = prepare_by_ms
         self.deadline_ms = deadline_ms
         self.overdue_ms = prepare_by_ms + min(OVERDUE_MS, (deadline_ms - prepare_by_ms) / 4)
@@ -190,8 +188,8 @@ class CommitGroups:
         The groups with which the member conflicts are merged. Raises `Rerun` if it has not seen their present state.
         """
         with self._mutex:
-            member.pending_keys = [read.writes.key for read in pending]
-            keys = [*member.reads, *member.pending_keys, *(op.key for op in member.ops)]
+            pending_keys = [read.writes.key for read in pending]
+            keys = [*member.reads, *pending_keys, *(op.key for op in member.ops)]
             groups = self.conflicting(keys, written_keys(member.ops))
             if not _follows(member, pending, groups):
                 raise Rerun
