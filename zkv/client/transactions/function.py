@@ -23,7 +23,7 @@ _ENCLOSING: Final[ContextVar[tuple[TransactionOperations, ...]]] = ContextVar("z
 """The transactions whose functions have called the current code, or started its task."""
 
 
-def check_call(client: object, function: Any) -> None:
+def check_call(function: Any) -> None:
     """Raise UsageError unless `function` can be the function of a transaction, and the call is not inside another."""
     if not callable(function) or _yields(function):
         raise UsageError(
