@@ -164,7 +164,9 @@ def checked_ttl_ms(ttl_s: Duration | None, *, required: bool = False) -> int:
 
 def plain_number(number: Any) -> Any:
     """Convert an integer or a float of another type, such as numpy's, to the built-in one. Return others unchanged."""
-    if isinstance(number, Integral) and hasattr(number, "__index__") and not isinstance(number, bool):
+    if isinstance(number, bool):
+        return number
+    if isinstance(number, Integral) and hasattr(number, "__index__"):  # a timedelta64 has none
         return int(number)
     if isinstance(number, Real) and not isinstance(number, Rational):  # a float would round a fraction
         return float(number)

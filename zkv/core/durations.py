@@ -22,7 +22,7 @@ _PART: Final = rf"({_NUMBER}) ?({'|'.join(_UNITS_S)}) ?"
 def seconds(duration: Duration) -> float: ...
 @overload
 def seconds(duration: Duration | None) -> float | None: ...
-def seconds(duration: Duration | None) -> float | None:
+def seconds(duration: object) -> float | None:
     """Convert a `timedelta`, or a number of another type than int and float, to seconds.
 
     Any other value is returned as it is, for the caller to check.
@@ -31,7 +31,8 @@ def seconds(duration: Duration | None) -> float | None:
         return duration
     if isinstance(duration, timedelta):
         return duration.total_seconds()
-    return _foreign_seconds(duration)
+    converted: float = _foreign_seconds(duration)
+    return converted
 
 
 def _foreign_seconds(duration: Any) -> Any:
