@@ -258,8 +258,8 @@ def test_dogpile_mutex_held_during_a_fork_in_c_is_usable_by_the_child(url, kv):
 def test_starlette_session_is_renewed_by_writes_of_the_same_value_and_not_by_reads(url, kv, view, is_renewed):
     _, token = visit(url, view=log_in, max_age=60)
     session, cookie = visit(url, token, view, max_age=HOUR)
-    (key,) = kv.keys()
-    assert (session.modified, cookie, kv.ttl(key) > 60) == (is_renewed, token if is_renewed else None, is_renewed)
+    assert (session.modified, cookie) == (is_renewed, token if is_renewed else None)
+    assert [ttl_s > 60 for ttl_s in map(kv.ttl, kv.keys())] == [is_renewed, is_renewed]
 
 
 def test_starlette_clearing_an_empty_session_sets_no_cookie(url):

@@ -205,12 +205,12 @@ def test_sessions_work_again_after_an_outage_if_every_read_is_slow():
     class Distant(AsyncClient):
         is_cut_off = False
 
-        async def get(self, *arguments, timeout_s=None, **options):
+        async def mget(self, *arguments, timeout_s=None, **options):
             round_trip_s = 2 * OUTAGE_READ_S
             if self.is_cut_off or (timeout_s or self.timeout_s) < round_trip_s:
                 raise TimedOut("no reply")
             await asyncio.sleep(round_trip_s)
-            return await super().get(*arguments, **options)
+            return await super().mget(*arguments, **options)
 
     with LocalCluster(1, shards=16, **STEADY) as cluster:
         kv = Distant(cluster.manager, timeout_s=WAIT_S)

@@ -12,7 +12,7 @@ class Session(dict[str, Any]):
     accessed = False
     modified = False
     renews = False
-    """Whether `renew_session` has requested a new session id."""
+    """Whether all earlier ids of the session must end, because of `renew_session` or a logout."""
 
     def mark_accessed(self) -> None:
         """Record that the session was read. `request.session` calls this."""
@@ -59,6 +59,7 @@ class Session(dict[str, Any]):
 
     def clear(self) -> None:
         self.mark_modified()
+        self.renew()  # this is a logout, even if the request then stores a message
         super().clear()
 
 

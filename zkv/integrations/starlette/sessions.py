@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
-import secrets
 from copy import deepcopy
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import timedelta
@@ -17,13 +15,12 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zkv.client import AsyncClient
 from zkv.errors import TimedOut, Unavailable, ZkvError
-from zkv.integrations.starlette.common import check_async_client, hashed
+from zkv.integrations.starlette.common import check_async_client
 from zkv.integrations.starlette.contents import Session, UnreadSession
 from zkv.integrations.starlette.handlers import handle, handlers_of
+from zkv.integrations.starlette.store import SessionStore
 
 FORTNIGHT_S: Final = 14 * 86400
-BOUND_ID_PREFIX: Final = "s."
-"""The prefix of session ids that are bound to their cookie's path and domain. Other ids contain no dot."""
 OUTAGE_READ_S: Final = 0.25
 """How long a request waits for its session after a failed read.
 
@@ -46,6 +43,11 @@ class SessionMiddleware:
     to or changed. With `max_age=None`, it ends when the browser closes, or after 14 days. If concurrent requests change
     a session, the last write wins. WebSockets can only read it. Sites share sessions only if their namespace,
     `session_cookie`, `path`, `domain` and `secret_key` are all the same.
+
+    Each change of the contents gives the cookie a new id, so an id from before a login never sees the login. For the
+    sake of parallel requests, the previous id keeps its old contents until 30 seconds after the browser has first sent
+    the new one. If an item was removed, the 30 seconds begin at once. `request.session.clear()` and `renew_session` end
+    all earlier ids immediately.
 
     `secret_key` is optional. Reading a session does not save it; call `request.session.mark_modified()` to extend its
     life.
@@ -70,6 +72,11 @@ class SessionMiddleware:
 
     def __post_init__(self) -> None:
         check_async_client(self.kv)
+        max_age = self.max_age
+        self._max_age_s = ceil(max_age.total_seconds()) if isinstance(max_age, timedelta) else max_age
+        ttl_s = FORTNIGHT_S if self._max_age_s is None else max(self._max_age_s, 0.001)
+        secret_key = None if self.secret_key is None else str(self.secret_key)
+        self._store = SessionStore(self.kv, self.session_cookie, self.path, self.domain, secret_key, ttl_s)
         self._has_read_failed = False
         self._outage_reads: set[asyncio.Task[dict[str, Any]]] = set()
 
@@ -152,7 +159,7 @@ class SessionMiddleware:
     async def _get(self, token: str) -> dict[str, Any]:
         """Read a session within the client's timeout, and record whether the cluster has answered."""
         try:
-            stored: dict[str, Any] = await self.kv.get(self._key(token), {}, read="primary")
+            stored = await self._store.read(token)
         except (TimedOut, Unavailable):
             self._has_read_failed = True
             raise
@@ -160,41 +167,25 @@ class SessionMiddleware:
         return stored
 
     async def _save_changes(self, token: str | None, before: dict[str, Any], session: Session) -> str | None:
-        """Save the session if the request has changed it. Return the cookie to set, if any."""
+        """Save the session if the request has changed it. Return the cookie to set, if any.
+
+        There is none if the session has ended in the meantime, so that a slow request cannot undo a logout.
+        """
         if not session and not before:
             return None
         if not session.modified and not session.renews and session == before:
             return None
-        # Never adopt an id that the cluster does not know, because an attacker may have chosen it.
-        return await self._save(token if before else None, session)
-
-    async def _save(self, token: str | None, session: Session) -> str | None:
-        """Save or delete the session and return the cookie to set.
-
-        Return None if the session has ended in the meantime, so that a slow request cannot undo a logout.
-        """
-        if not session:
-            if token:
-                await self.kv.delete(self._key(token))
+        new: str | None
+        if not token or not before:  # never adopt an id that the cluster does not know: an attacker may have chosen it
+            new = await self._store.create(dict(session))
+        elif not session:
+            await self._store.end(token)
             return self._cookie("null", 0)
-        max_age = ceil(self.max_age.total_seconds()) if isinstance(self.max_age, timedelta) else self.max_age
-        ttl_s = FORTNIGHT_S if max_age is None else max(max_age, 0.001)
-        new = token if token and not session.renews else BOUND_ID_PREFIX + secrets.token_urlsafe(32)
-        saved = await self.kv.put(self._key(new), dict(session), if_present=new == token, ttl_s=ttl_s)
-        # The old id is deleted last, so that the session survives if it cannot be saved under the new one.
-        if token and new != token and not (await self.kv.delete(self._key(token))).existed:
-            await self.kv.delete(self._key(new))
-            return None
-        return self._cookie(new, max_age) if saved else None
-
-    def _key(self, token: str) -> str:
-        """Return the session's key. The id is hashed, so that a list of keys does not reveal valid cookies."""
-        # An id without the prefix does not record its path and domain. It stays valid until its session ends.
-        is_bound = token.startswith(BOUND_ID_PREFIX) and (self.path, self.domain) != ("/", None)
-        if is_bound or self.secret_key is not None:
-            site = json.dumps([self.path, self.domain, str(self.secret_key), token])
-            return f"starlette:site-session:{self.session_cookie}:{hashed(site)}"
-        return f"starlette:session:{self.session_cookie}:{hashed(token)}"
+        elif session.renews:
+            new = await self._store.replace(token, dict(session))
+        else:
+            new = await self._store.save(token, before, dict(session))
+        return None if new is None else self._cookie(new, self._max_age_s)
 
     def _cookie(self, token: str, max_age: int | None) -> str:
         parts = {
@@ -209,8 +200,8 @@ class SessionMiddleware:
 
 
 def renew_session(request: HTTPConnection) -> None:
-    """Give the session a new id.
+    """Give the session a new id, and end all its earlier ids at once.
 
-    Call this at login. Otherwise anyone who knew the id before the login would be logged in too (session fixation).
+    A login is safe without this call. With it, somebody who knew an earlier id cannot even log the user out.
     """
     request.scope["session"].renew()
