@@ -96,7 +96,8 @@ closed_port.bind(("127.0.0.1", 0))
 CLOSED = f"{URL.partition(':')[0]}://127.0.0.1:{closed_port.getsockname()[1]}"
 
 @pytest.fixture(params=["", "prefix:"])
-def connection(request): return kombu.Connection(URL, transport_options={"global_keyprefix": request.param})
+def connection(request):
+    return kombu.Connection(URL, transport_options={"global_keyprefix": request.param, "highest_priority": 9})
 @pytest.fixture
 def invalid_connection(): return kombu.Connection(CLOSED)
 @pytest.fixture

@@ -20,6 +20,7 @@ _GROUPS: Final = {
     "ack_emulation unacked_mutex_expire unacked_restore_limit": _ACKNOWLEDGEMENTS,
     "unacked_restore_interval unacked_restore_throttle": _ACKNOWLEDGEMENTS,
     "sep unacked_key unacked_index_key unacked_mutex_key fanout_prefix": _KEYS,
+    "priority_steps": "all ten priorities are distinct, and highest_priority chooses their order",
     "fanout_patterns": "every queue on a fanout exchange gets every message",
     "socket_timeout socket_connect_timeout socket_keepalive socket_keepalive_options retry_on_timeout": _CONNECTIONS,
     "max_connections health_check_interval reauth_check_interval client_name": _CONNECTIONS,

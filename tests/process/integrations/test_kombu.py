@@ -8,7 +8,7 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from kombu import Connection, Exchange, Queue
@@ -17,7 +17,7 @@ from kombu.transport import virtual
 
 from tests.process.client.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
 from tests.process.support import STEADY, WAIT_S, environment, eventually
-from zkv import LocalCluster, TimedOut, TooLarge, UsageError
+from zkv import LocalCluster, TimedOut, TooLarge, Unavailable, UsageError
 from zkv.integrations.clients import close_all
 from zkv.integrations.kombu import EXCHANGES, QUEUES, event_loop
 from zkv.integrations.redis_options import warn_once
@@ -237,27 +237,41 @@ def warnings_logged(caplog):
 
 
 @pytest.mark.parametrize(
-    ("options", "order", "warnings"),
+    ("options", "order"),
     [
-        ({}, [9, 5, None, 0], 1),
-        ({"priority_steps": list(range(10))}, [9, 5, None, 0], 2),
-        ({"highest_priority": 9}, [9, 5, None, 0], 0),
-        ({"highest_priority": 0}, [None, 0, 5, 9], 0),
-        ({"highest_priority": 0, "priority_steps": [0, 3, 6, 9]}, [None, 0, 5, 9], 0),
+        ({"highest_priority": 9}, [9, 5, None, 0]),
+        ({"highest_priority": 0}, [None, 0, 5, 9]),
+        ({"highest_priority": 0, "priority_steps": [0, 3, 6, 9]}, [None, 0, 5, 9]),
     ],
 )
-def test_order_of_priorities_is_chosen_or_warned_of(url, other, warnings_logged, options, order, warnings):
+def test_priorities_have_the_chosen_order(url, other, options, order):
     with Connection(url, transport_options=options) as connection:
         for priority in (5, None, 9, 0):
             publish(connection, "jobs", [priority], priority=priority)
     assert payloads(other, "jobs") == [[priority] for priority in order]
-    assert ["highest_priority" in text for text in warnings_logged()] == [True] * warnings
 
 
-def test_messages_without_a_priority_cause_no_warning(connection, warnings_logged):
-    publish(connection, "jobs", 1)
-    publish(connection, "jobs", 2, priority=0)
-    assert warnings_logged() == []
+@pytest.mark.parametrize("options", [{}, {"priority_steps": list(range(10))}])
+def test_only_messages_with_a_priority_need_a_chosen_order(url, other, options):
+    with Connection(url, transport_options=options) as connection:
+        publish(connection, "jobs", 1)
+        publish(connection, "jobs", 2, priority=0)
+        with pytest.raises(UsageError, match="highest_priority"):
+            publish(connection, "jobs", 3, priority=9)
+    assert payloads(other, "jobs") == [1, 2]
+
+
+def test_consumer_whose_queue_has_expired_gets_a_connection_error(connection):
+    topology = connection.transport.session.topology
+    with connection.Consumer(Queue("replies", auto_delete=True), callbacks=[lambda body, message: None]):
+        # This is the state after a long pause of the process.
+        with patch.object(topology, "maintain"):
+            topology.kv.delete(topology._queue_key("replies"))
+            topology.get("replies").renewed_s -= 3600
+            type(topology).maintain(topology)
+        with pytest.raises(Unavailable, match="hide_s"):
+            connection.drain_events(timeout=0)
+        assert topology.exists("replies")
 
 
 def test_each_option_of_redis_is_used_or_warned_of_once(url, warnings_logged):

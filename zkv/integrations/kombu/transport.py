@@ -35,9 +35,9 @@ class Transport(virtual.Transport):
     - `global_keyprefix`: a prefix for all keys. By default, there is none.
     - `queue_order_strategy`: how a consumer chooses among its queues. With "round_robin", the default, it takes from
       them in turn. With "priority" it empties them in the given order, and with "sorted" in the order of their names.
-    - `highest_priority`: the priority that is delivered first, which is 9 as with RabbitMQ, or 0 as with Redis. The
-      default is 9, and logs a warning if the application uses priorities. Give all publishers the same value, including
-      the workers. Messages that are already in a queue keep their order.
+    - `highest_priority`: the priority that is delivered first, which is 9 as with RabbitMQ, or 0 as with Redis. There
+      is no default: without the option, publishing a message with a priority other than 0 raises UsageError. Give all
+      publishers the same value, including the workers. Messages that are already in a queue keep their order.
 
     The options that only Redis uses are ignored with a warning in the log. All ten priorities are distinct, whatever
     `priority_steps` says, and they order the messages within each queue.
@@ -57,7 +57,8 @@ class Transport(virtual.Transport):
     **Queues.** On a fanout exchange, a durable queue keeps its messages while it has no consumer, and an `auto_delete`
     queue gives each connection its own copy of each message. Any other `auto_delete` queue is deleted when the last
     connection that declared it has been closed for ten times `hide_s`. The queue's `expires` replaces that delay, down
-    to a minimum of `hide_s`. If the cluster loses its data, workers declare their queues again within two seconds, and
+    to a minimum of `hide_s`. A consumer whose queue has expired while it was paused or disconnected gets the connection
+    error Unavailable. If the cluster loses its data, workers declare their queues again within two seconds, and
     publishers with their next message.
 
     **Control commands.** A command such as `revoke` reaches only the running workers, and is kept for a stalled one for
