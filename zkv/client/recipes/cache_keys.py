@@ -22,7 +22,6 @@ from collections.abc import Callable, Mapping
 from datetime import datetime, time, timezone
 from enum import Enum
 from functools import cached_property, partial
-from itertools import pairwise
 from types import CodeType
 from typing import Any, Final
 
@@ -161,28 +160,22 @@ def cache_name(function: Any, key: Callable[..., Any] | None) -> str:
     """Return the name under which the function's results are stored. Raise UsageError if it has no unique name.
 
     If this process has already cached a different function under the name (a second `def`, or the same function with
-    another wrapper or another `key`), append this function's fingerprint to the name. Always do so in a program without
-    a file, such as a notebook, because nothing else may distinguish it from another one.
+    another wrapper or another `key`), append this function's fingerprint to the name.
     """
     if "<" in getattr(function, "__qualname__", "<") or not inspect.ismodule(getattr(function, "__self__", sys)):
         raise UsageError("cannot derive a unique cache name for a lambda, nested function or bound method: pass name=")
     module = function.__module__
     fingerprint = _fingerprint((function, key), set())
-    if module in _SCRIPTS:  # all scripts are __main__
-        variables = vars(sys.modules[module])
-        path = variables.get("__file__")
+    if module is None or module in _SCRIPTS:  # all scripts are __main__, and `exec` may give a function no module
+        path = getattr(sys.modules.get(module), "__file__", None)
         if not path or path == "<stdin>":
-            return f"{_name_without_file(variables)}.{function.__qualname__}#{fingerprint.hex()}"
+            raise UsageError(
+                f"cannot derive a unique cache name for {function.__qualname__} in a program without a file, such as a "
+                f'notebook: pass one that no other function uses, as in name="PROJECT.{function.__qualname__}"'
+            )
         module = os.path.realpath(path)[-500:]
     name = f"{module}.{function.__qualname__}"
     return name if _DEFINITIONS.setdefault(name, fingerprint) == fingerprint else f"{name}#{fingerprint.hex()}"
-
-
-def _name_without_file(variables: Mapping[str, Any]) -> str:
-    """Return a name for a program that has no file, given its globals. It stays the same when a kernel restarts."""
-    notebook = variables.get("__vsc_ipynb_file__") or os.environ.get("JPY_SESSION_NAME")  # VS Code, or Jupyter
-    command = next((following for option, following in pairwise(sys.orig_argv) if option == "-c"), None)
-    return "main:" + _digest(ascii([os.path.realpath("."), notebook, command]).encode())
 
 
 def _fingerprint(value: Any, seen: set[int]) -> bytes:

@@ -105,26 +105,18 @@ print(cache_name(load, None))
 """
 
 
-def name_in(*arguments, text="", notebook=""):
-    """Return the cache name that a program prints. Without arguments, it is read from the standard input."""
-    variables = os.environ | {"JPY_SESSION_NAME": notebook, "PYTHONHASHSEED": "random"}
-    return subprocess.check_output([sys.executable, *arguments], input=text, env=variables, text=True).strip()
+def name_in(script):
+    """Return the cache name that a script prints."""
+    return subprocess.check_output([sys.executable, script], text=True).strip()
 
 
-def test_programs_without_a_file_have_their_own_names_and_keep_them_after_a_restart():
-    def names():
-        return [
-            name_in("-c", PROGRAM),
-            name_in("-c", PROGRAM.replace("sales", "costs")),
-            name_in(text=PROGRAM),
-            name_in(text=PROGRAM.replace("next", "other")),
-            name_in(text=PROGRAM, notebook="sales.ipynb"),
-            name_in(text=PROGRAM, notebook="copy of sales.ipynb"),
-        ]
-
-    first = names()
-    assert len(set(first)) == len(first)
-    assert names() == first
+@pytest.mark.parametrize("arguments", [["-c", PROGRAM], ["-"]])
+def test_function_of_a_program_without_a_file_needs_a_name(arguments):
+    variables = os.environ | {"JPY_SESSION_NAME": "Untitled.ipynb"}  # which child processes inherit
+    command = [sys.executable, *arguments]
+    run = subprocess.run(command, input=PROGRAM, env=variables, capture_output=True, text=True, check=False)
+    assert "UsageError" in run.stderr
+    assert "name=" in run.stderr
 
 
 def test_function_of_a_script_is_named_after_its_path(tmp_path):
