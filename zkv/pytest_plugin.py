@@ -14,8 +14,9 @@ namespace a quota or an eviction policy, or has otherwise changed its initial st
 Cluster options come from these sources, in order of increasing precedence: the ini option `zkv_cluster`, the fixture
 `zkv_cluster_options`, the marker `zkv`, and an indirect parameter of `zkv_cluster`. docs/guide/testing.md has examples.
 
-With the ini option `zkv_isolate`, a client that names no cluster reaches the running test's `zkv_cluster`, and fails if
-there is none. This is an option because existing test suites may use `Client()` to reach another cluster on purpose.
+A test that uses one of the fixtures is isolated. A client that names no cluster reaches the test's `zkv_cluster`, and
+any cluster that the tests have not started is refused. The ini option `zkv_isolate` also isolates the other tests, and
+the calls at import. That is an option because a suite without the fixtures may use another cluster on purpose.
 
 Every pytest run loads this module wherever zkv is installed, so it imports the rest of zkv lazily.
 """
@@ -25,7 +26,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Generator, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import pytest
@@ -65,12 +66,14 @@ class _TestCluster(NamedTuple):
 
 
 _TEST_CLUSTER: Final = pytest.StashKey[_TestCluster]()
+_IS_RUN_ISOLATED: Final = pytest.StashKey[bool]()
+_IS_TEST_ISOLATED: Final = pytest.StashKey[bool]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     text = "options of zkv_cluster, one NAME=VALUE per line: `nodes=5`, `shared=true`, any option of zkv.LocalCluster"
     parser.addini("zkv_cluster", text, type="linelist", default=[])
-    text = "make zkv clients that name no cluster use the running test's zkv_cluster, and never any other cluster"
+    text = "keep zkv clients away from your own clusters also at import, and in tests that do not use zkv_cluster"
     parser.addini("zkv_isolate", text, type="bool", default=False)
 
 
@@ -111,8 +114,7 @@ def zkv_cluster(
         else:
             cluster = stack.enter_context(LocalCluster(**wanted.cluster))
         request.node.stash[_TEST_CLUSTER] = _TestCluster(cluster, wanted.client)
-        if request.config.pluginmanager.has_plugin("zkv_isolate"):  # `_Isolation` cannot foresee `getfixturevalue`
-            stack.enter_context(_clients_reach(cluster))
+        stack.enter_context(_clients_reach(cluster))
         yield cluster
 
 
@@ -143,6 +145,18 @@ def _zkv_shared() -> Iterator[_SharedClusters]:
 # --- isolation -----------------------------------------------------------------------------------------------------
 
 
+def allow_cluster(address: str) -> None:
+    """Let the isolated tests of this run reach a cluster that they have not started, such as one in a container."""
+    from zkv import UsageError
+    from zkv.core.locations import parse_location
+    from zkv.runtime.client.isolation import allow
+
+    managers = parse_location(address).managers
+    if not managers:
+        raise UsageError(f"allow_cluster needs an address with a host, such as zkv://db1:5550, not {address!r}")
+    allow(managers)
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     """Isolate the run before a conftest file or another plugin imports the application."""
@@ -156,43 +170,74 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 
 def _isolate_if_wanted(config: pytest.Config) -> None:
-    if config.getini("zkv_isolate") and not config.pluginmanager.has_plugin("zkv_isolate"):
-        from zkv.runtime.client.discovery import ISOLATED_ENV, ISOLATION
-
+    if config.getini("zkv_isolate") and _IS_RUN_ISOLATED not in config.stash:
+        config.stash[_IS_RUN_ISOLATED] = True
         stack = ExitStack()
         config.add_cleanup(stack.close)
-        patch = stack.enter_context(pytest.MonkeyPatch.context())
-        _disconnect_from_default_cluster()  # a plugin that was loaded earlier may have made a call
-        patch.setenv(ISOLATED_ENV, stack.enter_context(ISOLATION.forbidding_developers_clusters()))
-        _point_environment_at(None, patch)
-        config.pluginmanager.register(_Isolation(), "zkv_isolate")
+        stack.enter_context(_clients_reach(None))
 
 
-class _Isolation:
-    """Holds an automatic fixture, which must exist only in runs that have the option `zkv_isolate`."""
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Isolate a test that asks for a cluster, together with the fixtures of a wider scope that it sets up."""
+    is_isolated = "zkv_cluster" in getattr(item, "fixturenames", ())
+    item.config.stash[_IS_TEST_ISOLATED] = is_isolated
+    with _isolation(os.devnull) if is_isolated else nullcontext():
+        return (yield)
 
-    @pytest.fixture(autouse=True)
-    def _zkv_isolation(self, request: pytest.FixtureRequest) -> Iterator[None]:
-        """Point clients at the test's cluster before its other fixtures are set up, and until they are torn down."""
-        cluster = request.getfixturevalue("zkv_cluster") if "zkv_cluster" in request.fixturenames else None
-        with _clients_reach(cluster):
-            yield
+
+@pytest.hookimpl(wrapper=True)
+def pytest_fixture_setup(
+    fixturedef: pytest.FixtureDef[Any], request: pytest.FixtureRequest
+) -> Generator[None, object, object]:
+    """Isolate the teardown of a fixture that an isolated test sets up, which may follow a test that is not isolated."""
+    if fixturedef.scope == "function" or not request.config.stash.get(_IS_TEST_ISOLATED, False):
+        return (yield)
+    # Finalizers run in reverse order, so these two enclose those of the fixture.
+    stack = ExitStack()
+    fixturedef.addfinalizer(stack.close)
+    try:
+        return (yield)
+    finally:
+        fixturedef.addfinalizer(lambda: stack.enter_context(_isolation(os.devnull)))
+
+
+@pytest.fixture(autouse=True)
+def _zkv_isolation(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Point clients at the test's cluster before its other fixtures are set up, and until they are torn down."""
+    with ExitStack() as stack:
+        if "zkv_cluster" in request.fixturenames:
+            request.getfixturevalue("zkv_cluster")
+        elif _IS_RUN_ISOLATED in request.config.stash:
+            stack.enter_context(_clients_reach(None))  # the application may have changed the variables
+        yield
+
+
+@contextmanager
+def _isolation(run_dir: str) -> Iterator[None]:
+    """Refuse the clusters that the tests have not started, even to the clients that are already connected."""
+    from zkv.runtime.client.isolation import is_allowed, isolated
+    from zkv.runtime.client.shared_connections import connected_managers, disconnect_from
+
+    with isolated(run_dir, is_test=True):
+        for managers in connected_managers():
+            if not is_allowed(managers):
+                disconnect_from(managers)
+        yield
 
 
 @contextmanager
 def _clients_reach(cluster: LocalCluster | None) -> Iterator[None]:
     """Make the clients that name no cluster reach this one, or none, until the block ends."""
-    from zkv.runtime.client.discovery import ISOLATION
     from zkv.runtime.client.shared_connections import disconnect_from
 
-    ISOLATION.note_environment()
     _disconnect_from_default_cluster()  # the application may have changed the environment and connected
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
+        stack.enter_context(_isolation(os.devnull if cluster is None else str(cluster.run_dir)))
         _point_environment_at(cluster, patch)
         if cluster is not None:
             stack.callback(disconnect_from, cluster.manager)  # the environment may no longer name it
         yield
-        ISOLATION.note_environment()
         _disconnect_from_default_cluster()
 
 

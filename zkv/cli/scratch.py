@@ -34,12 +34,12 @@ in the current directory instead, and only the cluster is removed afterwards.
 
 Commands and clients that name no cluster use the scratch cluster, also after `zkv stop` and `zkv start`. Variables with
 cluster settings, such as ZKV_SHARDS, still apply. Those that name an address or a file, such as ZKV_MANAGER and
-ZKV_BACKUP_DIR, do not. A program that names a cluster itself, or that overwrites or removes these variables, is not
-redirected. For example, tox removes them unless it has `pass_env = ZKV_*, REDIS_URL`.
+ZKV_BACKUP_DIR, do not. A program that removes these variables, as tox does, still uses the scratch cluster. One that
+overwrites them with another cluster, as a .env file can, gets an error. A program can still name a cluster itself.
 
 With a gateway, REDIS_URL holds its address, without a password. The port changes at a restart, unless you give
 --gateway-port. Without a gateway, an inherited REDIS_URL is replaced by an address at which nothing listens. To keep
-it, begin COMMAND with `env REDIS_URL="$REDIS_URL"`.
+it, begin COMMAND with `env REDIS_URL="$REDIS_URL"`. tox needs `pass_env = REDIS_URL`.
 
 Examples:
 

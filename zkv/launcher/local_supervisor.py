@@ -28,6 +28,7 @@ from zkv.launcher.ports import local_host, reserve
 from zkv.launcher.processes import Child, Process, python_command
 from zkv.launcher.spec import MANAGER, ClusterSpec, NodeTraits
 from zkv.launcher.supervisor import Supervisor
+from zkv.runtime.client.isolation import allow
 from zkv.runtime.parent_process import BOOT_ID_ENV, random_id
 
 # A manager that exits sooner than this after its start is restarted with backoff, any other one immediately.
@@ -76,6 +77,7 @@ class LocalSupervisor(Supervisor):
         self._listener = reserve(self.spec.port, bind=self.spec.bind)
         self._bound_host, port = self._listener.getsockname()[:2]
         self._manager_endpoint = join_endpoint(local_host(self._bound_host), port)
+        allow(self._manager_endpoint)  # in an isolated test, the nodes may ask for it before the manager has started
 
     def _start_processes(self, previous: dict[str, NodeTraits]) -> None:
         self._start_manager()

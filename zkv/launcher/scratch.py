@@ -13,7 +13,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -22,10 +22,12 @@ from zkv.launcher.control.channel import call
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.processes import child_environment, python_command
 from zkv.runtime.client.discovery import CLUSTER_FILE
+from zkv.runtime.client.isolation import isolated
 from zkv.runtime.system import signal_process
 
 SCRATCH_ENV: Final = "_ZKV_SCRATCH_RUN_DIR"
 """Names the run directory of the cluster that `zkv scratch` has started, so that a restart keeps it temporary."""
+_RUN_DIR: Final = "run"
 _STOP_TIMEOUT_S: Final = 10.0
 """How long a cluster may take to stop before it is killed. Its data is deleted in either case."""
 
@@ -40,7 +42,7 @@ class ScratchDirectory(NamedTuple):
     @property
     def run_dir(self) -> RunDir:
         """The run directory of the scratch cluster."""
-        return RunDir(self.path / "run")
+        return RunDir(self.path / _RUN_DIR)
 
 
 def is_scratch_cluster(run_dir: RunDir, data_dir: str | None) -> bool:
@@ -50,22 +52,29 @@ def is_scratch_cluster(run_dir: RunDir, data_dir: str | None) -> bool:
 
 @contextmanager
 def scratch_directory() -> Iterator[ScratchDirectory]:
-    """Yield a new directory, and then wait until its clusters have stopped and it is removed. Raises OSError."""
+    """Yield a new directory, and then wait until its clusters have stopped and it is removed. Raises OSError.
+
+    Meanwhile, this process and its children are isolated from other clusters.
+    """
     path = Path(tempfile.mkdtemp(prefix="zkv-scratch-")).absolute()
+    stack = ExitStack()
     try:
+        isolation = stack.enter_context(isolated(str(path / _RUN_DIR), is_test=False))
         remover = subprocess.Popen(
-            python_command("zkv.launcher.scratch", str(path)),
+            python_command("zkv.launcher.scratch", str(path), isolation.record),
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             env=child_environment(),
             start_new_session=True,
         )
     except BaseException:
+        stack.close()
         path.rmdir()
         raise
     assert remover.stdin is not None
     try:
-        yield ScratchDirectory(path, remover.stdin.fileno())
+        with stack:
+            yield ScratchDirectory(path, remover.stdin.fileno())
     finally:
         remover.stdin.close()
         remover.wait()
@@ -90,7 +99,7 @@ def _run_dirs_in(path: Path) -> list[RunDir]:
 
 
 def main() -> None:
-    """Run the remover of the directory that the first argument names."""
+    """Run the remover of the directory that the first argument names. The second names the record of the isolation."""
     # A service manager sends these to all processes. The owner then exits, and the remover must still do its work.
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
@@ -98,6 +107,7 @@ def main() -> None:
     sys.stdin.buffer.read()
     for run_dir in _run_dirs_in(path):
         _stop_cluster(run_dir)
+    shutil.rmtree(sys.argv[2], ignore_errors=True)  # the owner may have been killed
     shutil.rmtree(path, ignore_errors=True)
     if path.exists():
         sys.stderr.write(f"Warning: some files in {path} could not be deleted: delete that directory yourself\n")

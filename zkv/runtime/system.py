@@ -342,6 +342,15 @@ def start_time_of(pid: int) -> str | None:
     return fields[19].decode()
 
 
+def ancestors() -> Iterator[tuple[int, str]]:
+    """Yield the pid and start time of this process's parent, then of its parent, and so on. Nothing without /proc."""
+    pid = os.getppid()
+    while stat := _read_proc(f"{pid}/stat"):
+        fields = stat.rpartition(")")[2].split()  # as in `start_time_of`
+        yield pid, fields[19]
+        pid = int(fields[1])
+
+
 def signal_process(pid: int, start_time: str | None, number: int) -> bool:
     """Signal the process `pid` if it is still the one that started at `start_time`. Return whether it was."""
     pidfd = open_pidfd(pid)  # opened before the check, so that the pid cannot be reused between check and signal

@@ -1,18 +1,15 @@
-"""The pytest option `zkv_isolate`: an application under test reaches the test's cluster, and never the developer's."""
+"""The pytest plugin: an application under test reaches the test's cluster, and never the developer's."""
 
 from __future__ import annotations
 
 import os
-import socket
 from collections.abc import Iterator
-from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 from tests.process.support import STEADY
-from zkv import LocalCluster, ManagerUnreachable
-from zkv.runtime.client import discovery
+from zkv import LocalCluster
 
 pytestmark = pytest.mark.process
 
@@ -132,7 +129,7 @@ def test_children(zkv_client):
 
 def test_calls_fail_at_import_and_in_tests_without_a_cluster(isolated: pytest.Pytester) -> None:
     text = """
-with pytest.raises(zkv.ManagerUnreachable, match="zkv_isolate"):
+with pytest.raises(zkv.ManagerUnreachable, match="isolated"):
     application.kv.incr("visits")
 
 @pytest.mark.zkv(shared=True)
@@ -140,10 +137,10 @@ def test_with_cluster(zkv_cluster):
     assert application.kv.incr("visits") == 1
 
 def test_without_cluster():
-    with pytest.raises(zkv.ManagerUnreachable, match="zkv_isolate"):
+    with pytest.raises(zkv.ManagerUnreachable, match="isolated"):
         application.kv.incr("visits")
     child = subprocess.run([sys.executable, "-m", "zkv", "client", "incr", "visits"], capture_output=True, text=True)
-    assert child.returncode and "zkv_isolate" in child.stderr
+    assert child.returncode and "isolated" in child.stderr
 """
     passes(isolated, text, 2)
 
@@ -153,7 +150,7 @@ def test_client_leaves_a_cluster_that_the_application_has_put_into_the_environme
 ) -> None:
     text = f"""
 os.environ.update(ZKV_MANAGER={developers_cluster.manager!r}, ZKV_SECRET_FILE={developers_cluster.secret!r})
-with pytest.raises(zkv.ManagerUnreachable, match="zkv_isolate"):
+with pytest.raises(zkv.ManagerUnreachable, match="isolated"):
     application.kv.incr("visits")
 
 @pytest.mark.zkv(secure=True)
@@ -161,7 +158,7 @@ def test_with_cluster(zkv_client):
     assert application.kv.incr("visits") == zkv_client.get("visits") == 1
 
 def test_without_cluster():
-    with pytest.raises(zkv.ManagerUnreachable, match="zkv_isolate"):
+    with pytest.raises(zkv.ManagerUnreachable, match="isolated"):
         application.kv.incr("visits")
 """
     passes(isolated, text, 2)
@@ -183,30 +180,14 @@ def test_overridden(zkv_cluster, variables):
     with mock.patch.dict(os.environ, variables):
         for code in (["-c", "import application; application.visit()"], ["-m", "zkv", "client", "incr", "visits"]):
             child = subprocess.run([sys.executable, *code], capture_output=True, text=True)
-            assert child.returncode and "zkv_isolate" in child.stderr
+            assert child.returncode and "isolated" in child.stderr
     with mock.patch.dict(os.environ, variables, clear=True):
         for address in (None, os.environ["ZKV_MANAGER"]):
-            with zkv.Client(address) as kv, pytest.raises(zkv.ManagerUnreachable, match="zkv_isolate"):
+            with zkv.Client(address) as kv, pytest.raises(zkv.ManagerUnreachable, match="isolated"):
                 kv.incr("visits")
 
 """
     passes(isolated, text, 2)
-
-
-@pytest.mark.parametrize("is_listening", [True, False])
-def test_default_address_is_forbidden_only_if_it_is_in_use_before_the_tests(monkeypatch, tmp_path, is_listening):
-    for name in ("ZKV_MANAGER", "ZKV_RUN_DIR"):
-        monkeypatch.delenv(name, raising=False)
-    monkeypatch.setenv("HOME", str(tmp_path))
-    with socket.socket() as server:
-        server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        server.bind(("127.0.0.1", 0))
-        if is_listening:
-            server.listen()
-        monkeypatch.setattr(discovery, "DEFAULT_MANAGER", f"tcp://127.0.0.1:{server.getsockname()[1]}")
-        outcome = pytest.raises(ManagerUnreachable, match="zkv_isolate") if is_listening else nullcontext()
-        with discovery.ISOLATION.forbidding_developers_clusters(), outcome:
-            assert discovery.find_manager() == discovery.DEFAULT_MANAGER
 
 
 @pytest.mark.parametrize("place", ["import", "test"])
@@ -230,7 +211,7 @@ def test_first():
 def test_second():
     secret = {developers_cluster.secret!r}
     for client in (zkv.Client(URL, secret=secret), client_at(URL, secret=secret)):
-        with client, pytest.raises(zkv.ManagerUnreachable, match="zkv_isolate"):
+        with client, pytest.raises(zkv.ManagerUnreachable, match="isolated"):
             client.incr("visits")
 """
     passes(isolated, text, 2)
@@ -331,12 +312,15 @@ def test_visit(request, number):
     passes(isolated, text, 2)
 
 
-def test_client_that_names_its_cluster_still_reaches_it(
+def test_client_reaches_another_cluster_only_after_the_test_has_allowed_it(
     isolated: pytest.Pytester, developers_cluster: LocalCluster
 ) -> None:
     text = f"""
 def test_named(zkv_client):
     with zkv.Client({developers_cluster.manager!r}, secret={developers_cluster.secret!r}, timeout_s=30) as other:
+        with pytest.raises(zkv.ManagerUnreachable, match="allow_cluster"):
+            other.put("refused", 1)
+        zkv.pytest_plugin.allow_cluster(other.manager)
         other.put("named", 1)
         assert not zkv_client.exists("named")
         assert other.delete("named")
@@ -344,19 +328,53 @@ def test_named(zkv_client):
     passes(isolated, text, 1)
 
 
-def test_without_the_option_clients_find_the_developers_cluster(
+def test_without_the_option_only_tests_without_a_cluster_find_the_developers(
     project: pytest.Pytester, developers_cluster: LocalCluster
 ) -> None:
-    project.makepyfile("""
-import os, zkv
+    project.makepyfile(f"""
+import os, subprocess, sys
+import pytest, zkv
 
-def test_unchanged(request, zkv_client):
-    assert [name for name in os.environ if name.startswith("ZKV_")] == ["ZKV_RUN_DIR"]
-    assert "_zkv_isolation" not in request.fixturenames
-    with zkv.Client(timeout_s=30) as kv:
-        kv.put("on purpose", 1)
-    assert zkv_client.keys() == []
+kv = zkv.Client(timeout_s=30)
+named = zkv.Client({developers_cluster.manager!r}, timeout_s=30)
+
+def refuses(client):
+    with pytest.raises(zkv.ManagerUnreachable, match="isolated"):
+        client.incr("visits")
+
+@pytest.fixture(scope="module")
+def wide():
+    refuses(kv)
+    yield
+    refuses(kv)
+
+@pytest.fixture(scope="module")
+def further():
+    with zkv.LocalCluster(1, shards=4, start_timeout_s=60) as cluster, cluster.client(timeout_s=30) as client:
+        yield client
+
+def test_before(further):
+    assert (kv.incr("visits"), named.incr("visits"), further.incr("visits")) == (1, 2, 1)
+
+@pytest.mark.zkv(secure=True)
+def test_with_cluster(wide, further, zkv_client):
+    assert kv.incr("visits") == 1
+    refuses(named)
+    assert further.incr("visits") == 2
+
+    def run(*words, **variables):
+        return subprocess.run([sys.executable, "-m", "zkv", *words], env=variables, check=False).returncode
+
+    assert run("client", "--timeout", "30", "incr", "visits") == 0
+    assert zkv_client.get("visits") == 2
+    assert run("client", "--manager", named.manager, "--secret", {developers_cluster.secret!r}, "incr", "visits")
+    assert run("stop", ZKV_RUN_DIR={str(developers_cluster.run_dir)!r})
+
+def test_after():
+    assert [name for name in os.environ if "ZKV_" in name] == ["ZKV_RUN_DIR"]
+    assert (kv.incr("visits"), named.incr("visits")) == (3, 4)
 """)
-    project.runpytest_subprocess("-p", "zkv", "-o", "zkv_isolate=false").assert_outcomes(passed=1)
+    project.runpytest_subprocess("-p", "zkv", "-o", "zkv_isolate=false").assert_outcomes(passed=3)
     with developers_cluster.client(timeout_s=30) as kv:
-        assert kv.delete("on purpose")
+        assert kv.get("visits") == 4
+        kv.delete("visits")

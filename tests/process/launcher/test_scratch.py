@@ -142,6 +142,20 @@ def test_users_own_cluster_and_backups_are_left_alone(variables, temporary, tmp_
     assert is_empty(temporary)
 
 
+def test_command_that_removes_or_overwrites_the_variables_leaves_the_users_cluster_alone(variables):
+    run_dir = Path(variables["HOME"], ".zkv", "default")
+    with LocalCluster(1, shards=4, run_dir=run_dir, **STEADY) as own, own.client(timeout_s=WAIT_S) as kv:
+        script = f"""
+            env -i HOME="$HOME" {ZKV} incr visits && {ZKV} incr visits
+            ZKV_MANAGER={own.manager} {ZKV} incr visits || echo refused
+            ZKV_RUN_DIR={run_dir} {ZKV} stop || echo refused
+            {ZKV} incr --manager {own.manager} named
+        """
+        finished = scratch(*SMALL, "--", "sh", "-c", script, **variables)
+        assert finished.stdout.splitlines() == ["visits, 1", "visits, 2", "refused", "refused", "named, 1"]
+        assert kv.keys() == ["named"]
+
+
 def test_dotenv_file_cannot_fill_in_the_variables_and_settings_still_apply(variables):
     done = scratch("--no-start", "env", ZKV_SHARDS="4", ZKV_NODE_DATA_DIR="/data", **variables)
     found = dict(line.partition("=")[::2] for line in done.stdout.splitlines())

@@ -70,7 +70,7 @@ def commands_in(text):
 def new_home(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
-    for name in ("ZKV_MANAGER", "ZKV_RUN_DIR", "ZKV_ISOLATED"):
+    for name in ("ZKV_MANAGER", "ZKV_RUN_DIR"):
         monkeypatch.delenv(name, raising=False)
     (tmp_path / "keys.jsonl").write_text('{"key": "a", "value": 1}\n')
 

@@ -11,11 +11,10 @@ from pathlib import Path
 from typing import Final
 
 from zkv.core.settings import SECRET_ENV, SECRET_TEXT_ENV, ClusterSettings, settings_of
-from zkv.runtime.client.discovery import ISOLATED_ENV
 from zkv.runtime.logs.options import FORMAT_ENV, LEVEL_ENV
 
 _KEPT: Final = frozenset(setting.env for setting in settings_of(ClusterSettings) if setting.env).union(
-    ("ZKV_DEBUG", "ZKV_DURABILITY", "ZKV_READ", "ZKV_TIMEOUT", FORMAT_ENV, LEVEL_ENV, ISOLATED_ENV)
+    ("ZKV_DEBUG", "ZKV_DURABILITY", "ZKV_READ", "ZKV_TIMEOUT", FORMAT_ENV, LEVEL_ENV)
 )
 """The variables of zkv that name no address and no file. Any other may lead to a real cluster or its backups."""
 _EMPTIED: Final = (SECRET_ENV, SECRET_TEXT_ENV, "ZKV_BACKUP_DIR", "ZKV_BIND", "ZKV_DATA_DIR", "ZKV_SHARD_MAP")

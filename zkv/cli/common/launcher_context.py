@@ -14,7 +14,7 @@ from zkv.core.settings import SECRET_ENV
 from zkv.errors import LaunchError
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.spec import BACKUP, MANAGER
-from zkv.runtime.client.discovery import default_run_dir
+from zkv.runtime.client.discovery import check_run_dir, default_run_dir
 
 
 def run_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -31,12 +31,16 @@ def run_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def resolve_run_dir(run_dir: Path | None) -> RunDir:
-    """Return the run directory that a command applies to. Raises CommandFailure if a newer release uses it."""
+    """Return the run directory that a command applies to.
+
+    Raises CommandFailure if a newer release uses it, and ManagerUnreachable if this process is isolated from it.
+    """
     directory = RunDir(run_dir or Path(default_run_dir()))
     try:
         directory.read()
     except LaunchError as error:
         raise CommandFailure(str(error), error.exit_status) from None
+    check_run_dir(str(directory.path))
     return directory
 
 

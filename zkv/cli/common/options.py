@@ -240,11 +240,12 @@ def resolve_location(named: str | None) -> Location:
 
     Raises SettingError, ManagerUnreachable.
     """
-    from zkv.runtime.client.discovery import find_location
+    from zkv.runtime.client.discovery import check_named, find_location
 
     is_flag = bool(named) and named != os.environ.get("ZKV_MANAGER")
     location = find_location(named if is_flag else None)
     check_managers(location.managers)
+    check_named(location.managers)
     ctx = click.get_current_context(silent=True)
     has_own_secret = is_flag and location.secret is not None
     if ctx is not None and has_own_secret and not _is_flag(ctx, "secret"):

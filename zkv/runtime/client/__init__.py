@@ -2,6 +2,7 @@
 
 Modules:
     discovery           finds the cluster and its secret when the caller names none
+    isolation           the clusters that a test or a command under `zkv scratch` may reach
     shared_connections  the base class of connections, and their sharing within a process
     sync_connection     runs the client core for blocking callers in any number of threads
     async_connection    runs the client core in an asyncio event loop

@@ -10,8 +10,8 @@ The secret comes from ZKV_SECRET_FILE, or else from the text in ZKV_SECRET. Othe
 ZKV_MANAGER or from the run directory, provided that these refer to the same cluster, or from the record of a manager
 that this account runs on this machine (`zkv.runtime.files.local_managers`).
 
-The pytest plugin sets these variables to isolate a test run from the developer's cluster. The application under test
-may change them again, so the search then also refuses the clusters that it could find before (`Isolation`).
+The pytest plugin and `zkv scratch` set these variables. A program may change or remove them again, so the search also
+obeys the process's isolation (`zkv.runtime.client.isolation`).
 
 `zkv-client` starts a new process for each operation, so this module avoids slow imports.
 """
@@ -27,11 +27,12 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from zkv.core.locations import Location, parse_location
-from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, SECRET_TEXT_ENV, managers_in, split_endpoint
+from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, SECRET_TEXT_ENV, is_loopback, managers_in, split_endpoint
 from zkv.errors import START_COMMAND, ManagerUnreachable, SettingError, UsageError, ZkvError, holds_secret
+from zkv.runtime.client.isolation import current_isolation, is_allowed
 from zkv.runtime.files.local_managers import recorded_secret
 from zkv.runtime.files.origin import is_copied_cluster
-from zkv.runtime.system import has_proc, path_of_descriptor
+from zkv.runtime.system import has_proc, is_listened_on, path_of_descriptor
 
 if TYPE_CHECKING:
     from zkv.runtime.transport.secret import SecretSource
@@ -39,9 +40,10 @@ if TYPE_CHECKING:
 __all__ = [
     "CLUSTER_FILE",
     "CONTROL_SOCKET",
-    "ISOLATED_ENV",
-    "ISOLATION",
     "address_of",
+    "check_found",
+    "check_named",
+    "check_run_dir",
     "find_location",
     "find_manager",
     "find_secret",
@@ -53,116 +55,85 @@ CLUSTER_FILE: Final = "cluster.json"
 CONTROL_SOCKET: Final = "control.sock"
 """File names in a run directory; see `zkv.launcher.files.rundir`."""
 DEFAULT_RUN_DIR: Final = "~/.zkv/default"
-ISOLATED_ENV: Final = "ZKV_ISOLATED"
-"""Set in a test run in which each test has its own cluster, or none. It passes `Isolation` to child processes."""
 _OUTSIDE_OF_TEST: Final = (
-    "there is no cluster, because the pytest option zkv_isolate is set and this call comes from outside a test that "
-    "uses zkv_cluster: request that fixture, and move calls that run at import into a fixture or a test"
+    "there is no cluster, because the tests are isolated and this call comes from outside a test that uses "
+    "zkv_cluster: request that fixture, and move calls that run at import or in a fixture of a wider scope into a test"
+)
+_ADVICE_FOR_TESTS: Final = (
+    "the tests are isolated, and have not started the cluster at {}: call zkv only in a test that uses zkv_cluster, "
+    "or in its fixtures of the same scope. Set the application's address to zkv:// in tests, and do not let a .env "
+    "file override ZKV_MANAGER or ZKV_RUN_DIR. To use that cluster on purpose, call zkv.pytest_plugin.allow_cluster"
+)
+_ADVICE_FOR_SCRATCH: Final = (
+    "this command is isolated by `zkv scratch`, but ZKV_MANAGER or ZKV_RUN_DIR now leads to the cluster at {}: do not "
+    "let a .env file override them. To use that cluster on purpose, run the command outside `zkv scratch`"
 )
 # The path of a Unix socket is limited to 108 bytes on Linux and 104 on macOS, including the terminator.
 _PATH_LIMIT_BYTES: Final = 100
 
 
-class Isolation:
-    """The developer's clusters, which an isolated test run must not find.
-
-    The process that runs the tests also keeps them in memory, because a test may empty the environment.
-    """
-
-    def __init__(self) -> None:
-        self._text = ""
-        """The value of ZKV_ISOLATED: "1", and then the forbidden endpoints, separated by spaces."""
-        self._leaked: set[str] = set()
-        """The endpoints that ZKV_MANAGER has named during the run. The application may have kept a copy."""
-
-    @property
-    def is_active(self) -> bool:
-        """Whether this process belongs to an isolated test run."""
-        return bool(self._words())
-
-    @contextmanager
-    def forbidding_developers_clusters(self) -> Iterator[str]:
-        """Forbid the clusters that a search can find now, and yield the value of ZKV_ISOLATED for child processes.
-
-        A run inside another one, such as a worker of pytest-xdist, continues the isolation of that one.
-        """
-        outer_text = self._text
-        self._text = " ".join(self._words() or ["1", *_developers_endpoints()])
-        try:
-            yield self._text
-        finally:
-            self._text = outer_text
-
-    def check(self, managers: str) -> None:
-        """Raise ManagerUnreachable if a search has found a forbidden cluster."""
-        if set(self._words()).isdisjoint(_endpoints_of(managers)):
-            return
-        error = ManagerUnreachable(
-            f"the pytest option zkv_isolate forbids your own cluster at {managers}: the application has changed or "
-            "removed ZKV_MANAGER or ZKV_RUN_DIR, as load_dotenv(override=True) does; leave these variables as they "
-            "are in tests"
-        )
-        error.certain = True
-        raise error
-
-    def check_named(self, managers: str) -> None:
-        """Check a cluster that the caller has named, if it may have taken the address from ZKV_MANAGER."""
-        self.note_environment()
-        if self._leaked.intersection(_endpoints_of(managers)):
-            self.check(managers)
-
-    def note_environment(self) -> None:
-        """Remember the cluster in ZKV_MANAGER for `check_named`, if it is forbidden."""
-        words = self._words()
-        if words:
-            self._leaked.update(set(_endpoints_in_environment()).intersection(words))
-
-    def _words(self) -> list[str]:
-        return (self._text or os.environ.get(ISOLATED_ENV, "")).split()
+def check_found(managers: str) -> None:
+    """Raise ManagerUnreachable if this process is isolated from a cluster that a search has found."""
+    isolation = current_isolation()
+    if isolation is None or is_allowed(managers):
+        return
+    if _is_same_cluster(managers, _manager_in(isolation.run_dir) or ""):  # it may run on other machines
+        return
+    if all(map(_is_free, managers_in(managers))):
+        return  # a manager that was started in the background may not be listening yet
+    advice = _ADVICE_FOR_TESTS if isolation.is_test else _ADVICE_FOR_SCRATCH
+    raise _certainly_unreachable(advice.format(managers))
 
 
-ISOLATION: Final = Isolation()
+def check_named(managers: str) -> None:
+    """Raise ManagerUnreachable if this process is isolated from a cluster that the caller has named."""
+    isolation = current_isolation()
+    if isolation is None:
+        return
+    is_from_variable = False
+    with suppress(UsageError):  # a malformed address leads nowhere
+        is_from_variable = _is_same_cluster(managers, _location_in_environment().managers)
+    if isolation.is_test or is_from_variable:
+        check_found(managers)
+
+
+def check_run_dir(run_dir: str) -> None:
+    """Raise ManagerUnreachable if this process is isolated from the cluster that is running in a directory."""
+    managers = _manager_in(run_dir) if current_isolation() else None
+    if managers is None:
+        return
+    if os.path.abspath(run_dir) == default_run_dir():
+        check_found(managers)
+    else:
+        check_named(managers)
+
+
+def _is_same_cluster(managers: str, others: str) -> bool:
+    return not set(_endpoints_of(managers)).isdisjoint(_endpoints_of(others))
 
 
 def _endpoints_of(managers: str) -> list[str]:
     return managers_in(managers.replace("//localhost:", "//127.0.0.1:"))
 
 
-def _endpoints_in_environment() -> list[str]:
-    try:
-        managers = _location_in_environment().managers
-    except UsageError:  # a malformed address leads nowhere
-        return []
-    return _endpoints_of(managers) if managers else []
+def _is_free(endpoint: str) -> bool:
+    return is_loopback(endpoint) and not is_listened_on(split_endpoint(endpoint)[1])
 
 
-def _developers_endpoints() -> list[str]:
-    """Return the endpoints of every cluster that a search can find, whichever variables are removed."""
-    endpoints = _endpoints_in_environment()
-    for run_dir in (default_run_dir(), os.path.expanduser(DEFAULT_RUN_DIR)):
-        managers = _manager_in(run_dir)
-        if managers:
-            endpoints += _endpoints_of(managers)
-    # If the default port is free, the tests may use it for a cluster of their own.
-    if _is_in_use(DEFAULT_MANAGER):
-        endpoints.append(DEFAULT_MANAGER)
-    return endpoints
-
-
-def _is_in_use(endpoint: str) -> bool:
-    """Return whether a process listens at an endpoint of this machine. This does not connect to it."""
-    with socket.socket() as trial:
-        trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            trial.bind(split_endpoint(endpoint))
-        except OSError:
-            return True
-    return False
+def _certainly_unreachable(text: str) -> ManagerUnreachable:
+    error = ManagerUnreachable(text)
+    error.certain = True
+    return error
 
 
 def default_run_dir() -> str:
-    """Return ZKV_RUN_DIR, or else `~/.zkv/default`, which does not depend on the working directory or login session."""
-    return os.path.abspath(os.path.expanduser(os.environ.get("ZKV_RUN_DIR") or DEFAULT_RUN_DIR))
+    """Return ZKV_RUN_DIR, or else `~/.zkv/default`, which does not depend on the working directory or login session.
+
+    An isolated process has the directory of its own cluster in place of the latter.
+    """
+    isolation = current_isolation()
+    fallback = DEFAULT_RUN_DIR if isolation is None else isolation.run_dir
+    return os.path.abspath(os.path.expanduser(os.environ.get("ZKV_RUN_DIR") or fallback))
 
 
 def find_location(named: str | None) -> Location:
@@ -170,7 +141,7 @@ def find_location(named: str | None) -> Location:
 
     If `named` has no host (None, `zkv://`, `zkv:///shop`), the managers are discovered, and ZKV_MANAGER also supplies
     the namespace and any options that `named` omits. Raises SettingError for a malformed name, and ManagerUnreachable
-    if ZKV_RUN_DIR names a directory in which no cluster is running, or if an isolated test run forbids the cluster.
+    if ZKV_RUN_DIR names a directory in which no cluster is running, or if this process is isolated from the cluster.
     """
     given = Location("") if named is None else parse_location(named)
     if given.managers:
@@ -191,7 +162,7 @@ def find_manager(previous: str = "") -> str:
     cluster is stopped, it therefore does not join an unrelated one at the default endpoint.
     """
     managers = _location_in_environment().managers or _local_manager(previous)
-    ISOLATION.check(managers)
+    check_found(managers)
     return managers
 
 
@@ -202,12 +173,12 @@ def _location_in_environment() -> Location:
 
 def _local_manager(previous: str = "") -> str:
     found = _manager_in(default_run_dir())
-    if found is None and os.environ.get("ZKV_RUN_DIR"):
+    isolation = current_isolation()
+    if found is None and isolation is not None and default_run_dir() == os.devnull:
+        raise _certainly_unreachable(_OUTSIDE_OF_TEST)
+    if found is None and (isolation is not None or os.environ.get("ZKV_RUN_DIR")):
         where = f"{default_run_dir()} (from ZKV_RUN_DIR)"
-        text = f"no cluster is running in {where}: start one with `{START_COMMAND}`"
-        error = ManagerUnreachable(_OUTSIDE_OF_TEST if ISOLATION.is_active else text)
-        error.certain = True
-        raise error
+        raise _certainly_unreachable(f"no cluster is running in {where}: start one with `{START_COMMAND}`")
     return found or previous or DEFAULT_MANAGER
 
 
@@ -215,7 +186,7 @@ def find_secret(manager: str, previous: SecretSource = "") -> SecretSource:
     """Return the secret for this manager, or "" if there is none. Raises SettingError if a variable is misused.
 
     A caller that has used a secret passes it as `previous`, and gets it back if no other is found, so that it never
-    falls back to an unencrypted cluster. In an isolated test run, that secret belonged to an earlier test's cluster.
+    falls back to an unencrypted cluster.
     """
     if holds_secret(os.environ.get(SECRET_ENV, "")):
         raise SettingError(f"{SECRET_ENV} must be a path, not the secret itself: put that into {SECRET_TEXT_ENV}")
@@ -230,7 +201,7 @@ def find_secret(manager: str, previous: SecretSource = "") -> SecretSource:
         default = _location_in_environment()
         if default.secret and not set(managers_in(manager)).isdisjoint(managers_in(default.managers)):
             return os.path.abspath(os.path.expanduser(default.secret))
-    return local_secret(manager) or ("" if ISOLATION.is_active else previous)
+    return local_secret(manager) or previous
 
 
 def local_secret(manager: str) -> str:
@@ -261,8 +232,7 @@ def _is_path(value: str) -> bool:
 
 def is_launched(manager: str) -> bool:
     """Return whether `manager` belongs to the cluster in the default run directory."""
-    meant = set(_endpoints_of(manager))
-    return not meant.isdisjoint(managers_in(_manager_in(default_run_dir()) or ""))
+    return _is_same_cluster(manager, _manager_in(default_run_dir()) or "")
 
 
 def _manager_in(run_dir: str) -> str | None:

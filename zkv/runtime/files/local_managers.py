@@ -71,7 +71,7 @@ def recorded_secret(managers: str) -> str:
         host, port = split_endpoint(manager)
         for _, record in _records(str(port)):
             is_here = (record.machine, record.network) == (socket.gethostname(), network_id())
-            if is_here and _leads_to(host, record.endpoint) and record.is_running:
+            if is_here and leads_to(host, record.endpoint) and record.is_running:
                 return record.secret
     return ""
 
@@ -84,7 +84,7 @@ def _records(port: str) -> Iterator[tuple[Path, _Record]]:
             yield file, _Record(*(fields[name] for name in _Record._fields))
 
 
-def _leads_to(host: str, bound: str) -> bool:
+def leads_to(host: str, bound: str) -> bool:
     """Return whether a connection to `host` reaches a listener at the endpoint `bound`. This resolves no name."""
     bound_host, _ = split_endpoint(bound)
     if bound_host in WILDCARDS:

@@ -24,6 +24,7 @@ from zkv.core.protocol.access import HANDSHAKE, NO_CONNECTION_LEFT, Rejections
 from zkv.core.settings import ManagerConfig, NodeConfig, is_loopback, split_endpoint
 from zkv.core.users import UserTable
 from zkv.errors import SettingError
+from zkv.runtime.client.isolation import allow
 from zkv.runtime.files.local_managers import record_manager
 from zkv.runtime.transport import sockets
 from zkv.runtime.transport.connection_limits import SWEEP_BATCH, ConnectionLimits
@@ -124,6 +125,8 @@ class Listeners:
         if is_router:
             self._router_port = split_endpoint(bound)[1]
             self._record_secret(bound)
+            if isinstance(self._config, ManagerConfig):
+                allow(bound)  # a test or a scratch shell may have started this manager by hand
         return bound
 
     def _record_secret(self, endpoint: str) -> None:
