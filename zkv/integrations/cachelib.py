@@ -117,7 +117,7 @@ class ZkvCache(BaseCache):
         return list(keys)
 
     def clear(self) -> bool:
-        self.kv._clear(self._prefix())
+        self.kv.flush(self._prefix())
         return True
 
 
