@@ -108,10 +108,16 @@ class Awaited:
 
     def __enter__(self) -> Awaited:
         self._resolve(self.inner.__aenter__())
+        if isinstance(self.inner, AsyncLock):  # a task has entered the block for this thread
+            self.inner.token = self.runner.run(_token_of(self.inner))
         return self
 
     def __exit__(self, *error: Any) -> None:
         self._resolve(self.inner.__aexit__(*error))
+
+
+async def _token_of(lock: AsyncLock) -> int:
+    return lock.token
 
 
 def _run_script(kv: Client, script: Script[T]) -> T:

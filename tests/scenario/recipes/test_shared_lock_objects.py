@@ -65,7 +65,10 @@ async def test_task_that_handles_the_failure_of_its_subtask_cannot_free_the_lock
             try:
                 await asyncio.wait_for(in_another_task(lock.acquire, acquire_s), wait_s)
             finally:
-                await assert_excluded(lock)
+                with pytest.raises(UsageError):
+                    await lock.release()
+    with pytest.raises(TimedOut):
+        await part.kv.lock("report").acquire(0)
 
 
 @on_one_node
@@ -76,8 +79,10 @@ async def test_later_lock_is_safe_from_a_slow_cleanup_but_can_be_handed_over(par
         await lock.acquire(0)
     except TimedOut:
         await foreign.release()
-        await in_another_task(lock.acquire)
+        token = await in_another_task(lock.acquire)
         await assert_excluded(lock)
+    await assert_excluded(lock)
+    lock.token = token
     assert lock.held
     await lock.renew()
     await lock.release()
@@ -101,9 +106,9 @@ async def test_stale_token_does_not_hand_the_lock_over(part):
     async with lock:
         stale = lock.token
     await in_another_task(lock.acquire)
-    lock.token = stale
     with pytest.raises(LockLost):
-        await lock.release()
+        lock.token = stale
+    await assert_excluded(lock)
 
 
 @on_one_node
@@ -119,16 +124,39 @@ async def test_retry_of_a_subtask_in_the_handler_holds_the_lock(part):
 
 
 @on_one_node
-async def test_expired_lock_stays_with_a_task_that_has_renewed_it_or_an_open_block(part):
-    renewed, entered = part.kv.lock("renewed", 0.1), part.kv.lock("entered", 0.1)
-    await renewed.acquire()
-    await in_another_task(renewed.renew)
+async def test_expired_lock_stays_with_a_task_that_was_handed_it_or_an_open_block(part):
+    handed, entered = part.kv.lock("handed", 0.1), part.kv.lock("entered", 0.1)
+    handed.token = await in_another_task(handed.acquire)
     await in_another_task(entered.__aenter__)
     await asyncio.sleep(0.2)
-    for lock in (renewed, entered):
-        assert not lock.held
+    for lock in (handed, entered):
         with pytest.raises(TimedOut):
             await in_another_task(lock.acquire, 0.5)
+
+
+@on_one_node
+async def test_subtask_of_the_holder_sees_and_renews_the_lock_but_cannot_release_it(part):
+    async def help_out():
+        assert (lock.held, lock.token) == (True, token)
+        await lock.renew()
+        with pytest.raises(UsageError, match=r"lock\.token"):
+            await lock.release()
+
+    lock = part.kv.lock("report", 60)
+    token = await lock.acquire()
+    await in_another_task(help_out)
+    await lock.release()
+
+
+@on_one_node
+async def test_holder_learns_of_a_loss_that_its_subtask_has_found(part):
+    lock = part.kv.lock("report", 0.1)
+    await lock.acquire()
+    await part.kv.lock("report").acquire(2)
+    with pytest.raises(LockLost):
+        await in_another_task(lock.renew)
+    with pytest.raises(LockLost):
+        await lock.release()
 
 
 @on_one_node
@@ -203,67 +231,46 @@ async def cancel_release(lock):
 
 @pytest.mark.parametrize("release", [release_once, end_block, cancel_release])
 @pytest.mark.parametrize("has_waited", [True, False])
+@pytest.mark.parametrize("in_block", [True, False])
 @on_one_node
-async def test_second_release_leaves_the_block_of_the_next_holder_alone(part, release, has_waited):
+async def test_second_release_leaves_the_next_holder_alone(part, release, has_waited, in_block):
     lock, is_done = part.kv.lock("report", 60), asyncio.Event()
     await lock.acquire()
     if not has_waited:
         await release(lock)
-    holder = asyncio.create_task(hold_until(lock, is_done, in_block=True))
+    holder = asyncio.create_task(hold_until(lock, is_done, in_block=in_block))
     if has_waited:
         await asyncio.sleep(0.01)
         await release(lock)
     await asyncio.sleep(0.2)
     for _ in range(2):
-        with pytest.raises(UsageError, match="already released"):
-            await lock.release()
-        assert lock.held
-        await lock.renew()
+        await assert_excluded(lock)
     with pytest.raises(TimedOut):
         await part.kv.lock("report").acquire(0)
     is_done.set()
     await holder
 
 
-@pytest.mark.parametrize("has_waited", [True, False])
-@pytest.mark.parametrize("renews", [True, False])
 @on_one_node
-async def test_former_holder_is_handed_the_lock_of_a_running_task(part, has_waited, renews):
-    lock, is_done = part.kv.lock("report", 60), asyncio.Event()
-    async with lock:
-        holder = asyncio.create_task(hold_until(lock, is_done, in_block=False)) if has_waited else None
-        await asyncio.sleep(0.01)
-    holder = holder or asyncio.create_task(hold_until(lock, is_done, in_block=False))
-    await asyncio.sleep(0.2)
-    assert lock.held
-    if renews:
-        await lock.renew()
-    await lock.release()
-    assert await part.kv.lock("report").acquire(0)
-    holder.cancel()
+async def test_holder_that_has_handed_the_lock_over_cannot_release_it(part):
+    async def receive():
+        lock.token = token
+
+    lock = part.kv.lock("report", 60)
+    token = await lock.acquire()
+    await in_another_task(receive)
+    await assert_excluded(lock)
 
 
 @on_one_node
-async def test_former_holder_can_release_in_a_block_that_a_task_has_entered_for_it(part):
+async def test_former_holder_can_end_a_block_that_a_task_has_entered_for_it(part):
     lock = part.kv.lock("report", 60)
     async with lock:
         pass
     await in_another_task(lock.__aenter__)
-    await lock.release()
+    await assert_excluded(lock)
     await end_block(lock)
     assert await part.kv.lock("report").acquire(0)
-
-
-@on_one_node
-async def test_former_holder_is_handed_the_lock_of_a_task_that_has_ended(part):
-    lock = part.kv.lock("report", 60)
-    await lock.acquire()
-    waiter = asyncio.create_task(in_another_task(lock.acquire))
-    await asyncio.sleep(0.01)
-    await lock.release()
-    assert await waiter == lock.token
-    assert lock.held
-    await lock.release()
 
 
 @on_one_node
@@ -277,7 +284,7 @@ async def test_task_releases_every_lock_that_others_hand_to_it(part):
 
     producers = asyncio.gather(produce(), produce())
     for _ in range(6):
-        assert await handed.get() == lock.token
+        lock.token = await handed.get()
         assert lock.held
         await lock.release()
         handed.task_done()

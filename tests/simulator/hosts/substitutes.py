@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import logging
 import os
 import random
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from types import SimpleNamespace
 from typing import Final
 
@@ -17,6 +18,9 @@ from tests.simulator.hosts.links import HostConnection
 from tests.simulator.mutations.patch import Patch
 from tests.simulator.processes import WALL_MS
 from zkv.client import async_client, cached_reads
+from zkv.client.recipes import lock_keeper
+from zkv.client.recipes.lock_keeper import LockKeeper
+from zkv.errors import ZkvError
 from zkv.gateway import accounts
 from zkv.gateway.monitoring.reporter import Reporter
 from zkv.runtime import clock, timers
@@ -52,6 +56,22 @@ async def _report_nothing(reporter: Reporter) -> None:
     """Take the place of the reports to the manager, which need a thread."""
 
 
+def _start_keeper(keeper: LockKeeper) -> None:
+    """Renew locks in a task instead of a thread."""
+
+    async def run() -> None:
+        while True:
+            await asyncio.sleep(lock_keeper.TICK_S)
+            if keeper._ends():
+                return
+            due = keeper._due_locks()
+            if due:
+                with suppress(ZkvError):
+                    await due[0].client._run(keeper._renew_steps(due[0].client, due))
+
+    vars(keeper)["task"] = asyncio.create_task(run())
+
+
 @contextmanager
 def simulated(seed: int, hosts: list[Host]) -> Iterator[Patch]:
     """Let hosts run within the block, and afterwards dispose of those that are then in `hosts`."""
@@ -69,6 +89,7 @@ def simulated(seed: int, hosts: list[Host]) -> Iterator[Patch]:
         patch.set(time, "time_ns", _time_ns)
         patch.set(timers, "is_time_replaced", lambda: False)
         patch.set(async_client, "AsyncConnection", HostConnection)
+        patch.set(LockKeeper, "_start", _start_keeper)
         patch.set(accounts, "_demands_secret", _demands_no_secret)
         patch.set(Reporter, "_report_regularly", _report_nothing)
         patch.set(Reporter, "close", _report_nothing)

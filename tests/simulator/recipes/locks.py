@@ -13,6 +13,7 @@ from tests.simulator.hosts.host import Host, current_host
 from tests.simulator.hosts.part import FAILURES, MAX_TIMEOUT_S, Disturbed, expect
 from tests.simulator.recipes.programs import Programs
 from zkv import AsyncLock
+from zkv.client.recipes.lock_keeper import RENEW_AFTER_S, TICK_S
 from zkv.core.clock_accuracy import FAST_MS, max_jump_ms
 from zkv.errors import LockLost, TimedOut
 from zkv.runtime.clock import now_s
@@ -142,6 +143,17 @@ class Locks:
         with suppress(LockLost):
             await self._rng.choice((self._renew, self._release))(first)
             raise Disturbed("a lock that was taken over has been released without LockLost")
+
+    async def keep(self) -> None:
+        """Hold a lock without `ttl_s` until about its first renewal in the background. The release must free it."""
+        part = self._part
+        lock = part.kv.lock(part.unique())
+        await self._acquire(lock, part.timeout_s)
+        valid_until_s = lock._state.lease.until_s
+        await asyncio.sleep(RENEW_AFTER_S + self._rng.uniform(0, 2 * TICK_S))
+        self._require(lock.held or now_s() >= valid_until_s, f"{lock} has expired early")
+        await self._release(lock)
+        await self._acquire(part.kv.lock(lock.name, 0.1), part.timeout_s)
 
     async def lose_reply(self) -> None:
         """Delay the reply to a call on a lock, while a task on the other host waits for that lock."""

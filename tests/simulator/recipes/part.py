@@ -32,7 +32,8 @@ class RecipePart(Programs):
         locks = Locks(self)
         mirrors = Mirrors(self)
         private: list[Activity] = [calls.cancel_write, calls.cancel_pop, calls.update_expiring, mirrors.follow_unasked]
-        private += locks.take_over, locks.share, locks.give_up, locks.cancel, partial(wait_after_visit, self)
+        private += locks.take_over, locks.keep, locks.share, locks.give_up, locks.cancel
+        private.append(partial(wait_after_visit, self))
         members: list[Activity] = [*[calls.transact] * 4, calls.batch, calls.update]
         crowd: Activity = partial(self.crowd, [partial(self.interrupt, work) for work in members])
         self._trials = [crowd, calls.read_all, calls.update, calls.cancel_write, *self.rng.sample(private, 3)]

@@ -16,6 +16,7 @@ from zkv import AsyncClient, Client
 from zkv.client.operations import KeyOperations
 from zkv.client.pipelines import AsyncPipeline, Pipeline
 from zkv.client.plans import Operation
+from zkv.client.recipes.lock_record import Lease
 from zkv.client.recipes.locks import AsyncLock, Lock
 from zkv.client.watch import AsyncWatch, Watch
 
@@ -139,5 +140,5 @@ def test_repr_shows_state_of_lock_and_pipeline() -> None:
         pipeline.incr("visits")
         assert repr([kv.lock("job"), pipeline]) == "[<Lock 'job': not held>, <Pipeline: 1 queued>]"
         lock = kv.lock("job")
-        lock.token, lock._state.until_s = 7, float("inf")
+        lock._state.lease = Lease(lock._state.key, token=7, version=7, until_s=float("inf"))
         assert repr(lock) == "<Lock 'job': held, token 7>"

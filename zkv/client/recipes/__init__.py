@@ -2,7 +2,7 @@
 
 locks           `Lock` and `AsyncLock`: distributed locks with a time to live and fencing tokens
 callers         tells apart the threads, tasks and jobs that share an object
-lock_claims     the calls of `acquire` on one lock object, and their failures
+lock_keeper     renews the locks that have no `ttl_s`
 lock_lease      takes, renews and releases a lock in the cluster
 lock_state      what one process knows about a lock object, and which of its callers may use it
 lock_record     the key that stores a lock's owner

@@ -38,10 +38,11 @@ def has_exited(runner: Runner | None) -> bool:
     if runner is None:
         return True
     if hasattr(runner, "is_alive"):
-        return not runner.is_alive()
+        # The main thread counts as finished while the process still waits for other threads.
+        return runner is not threading.main_thread() and not runner.is_alive()
     if hasattr(runner, "dead"):
         return bool(runner.dead)
-    return bool(runner.done())
+    return bool(runner.done() or runner.get_loop().is_closed())
 
 
 class Caller:
@@ -57,22 +58,26 @@ class Caller:
         job = self.job()
         if job is None or job is self.runner():
             return has_exited(job)
-        return has_exited(job.future)  # type: ignore[attr-defined]  # a job of a `ThreadPoolExecutor`
+        return bool(job.future.done())  # type: ignore[attr-defined]  # a job of a `ThreadPoolExecutor`
 
 
-_CALLER: Final[ContextVar[Caller | None]] = ContextVar("zkv caller", default=None)
-"""The pools of asyncio and anyio give each job a context of its own."""
+_CALLERS: Final[weakref.WeakKeyDictionary[object, Caller]] = weakref.WeakKeyDictionary()
+"""The callers by their task, greenlet, job or main thread."""
+_IN_CONTEXT: Final[ContextVar[Caller | None]] = ContextVar("zkv caller", default=None)
+"""The caller in any other thread. That may belong to the pool of anyio, which gives each job a context of its own."""
 
 
 def caller_in(runner: Runner) -> Caller:
     """Return the caller that the current thread or task is running."""
     job: object = runner
-    if isinstance(runner, threading.Thread):
-        job = _executor_job() or runner
-    caller = _CALLER.get()
-    if caller is None or caller.job() is not job:
-        caller = Caller(runner, job)
-        _CALLER.set(caller)
+    if isinstance(runner, threading.Thread) and runner is not threading.main_thread():
+        job = _executor_job()
+    if job is not None:
+        return _CALLERS.get(job) or _CALLERS.setdefault(job, Caller(runner, job))
+    caller = _IN_CONTEXT.get()
+    if caller is None or caller.job() is not runner:
+        caller = Caller(runner, runner)
+        _IN_CONTEXT.set(caller)
     return caller
 
 

@@ -23,6 +23,7 @@ have been removed.
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Generator
 from contextlib import suppress
 from functools import partial
@@ -31,9 +32,9 @@ from typing import Any, Final
 from zkv.client.plans import FullClient, Pause, Step
 from zkv.client.recipes.callers import Caller
 from zkv.client.recipes.forks import PerProcess
-from zkv.client.recipes.lock_claims import Failure
+from zkv.client.recipes.lock_keeper import KEPT_TTL_S, KeptLock, keeper_of
 from zkv.client.recipes.lock_line import LockLine
-from zkv.client.recipes.lock_record import LockRecord
+from zkv.client.recipes.lock_record import Lease, LockRecord
 from zkv.client.recipes.lock_stamp import LockStamp
 from zkv.client.recipes.lock_state import LockState
 from zkv.client.recipes.waits import name_whole_wait
@@ -59,18 +60,21 @@ CLEANUP_S: Final = 1.0
 class LockLease:
     """The requests of a lock object. `LockOperations` adds its public methods, and the order of its callers."""
 
-    def __init__(self, client: FullClient, name: str, ttl_s: Duration) -> None:
+    def __init__(self, client: FullClient, name: str, ttl_s: Duration | None) -> None:
         if not isinstance(name, str):
             raise UsageError(f"the name of a lock must be a str, not {name!r}")
         self._client = client
         self.name = name
-        self.ttl_s = ttl_s
+        self.ttl_s = KEPT_TTL_S if ttl_s is None else ttl_s
+        self._is_kept = ttl_s is None
         self._stamp = LockStamp(client, name)
         self._states = PerProcess(partial(LockState, name, self.ttl_s))
 
     @property
     def ttl_s(self) -> float:
         """The lifetime that the next acquisition or renewal gives the lock, in seconds.
+
+        If you assign it, the lock is no longer renewed in the background after that acquisition or renewal.
 
         >>> kv.lock("report", ttl_s=5).ttl_s
         5
@@ -83,12 +87,13 @@ class LockLease:
         if not isinstance(ttl_s, int | float) or not ttl_s > 0:
             raise UsageError(f"ttl_s of a lock must be a positive number of seconds, not {ttl_s!r}")
         self._ttl_s = ttl_s
+        self._is_kept = False
 
     @property
     def _state(self) -> LockState:
         return self._states.get()
 
-    def _take_steps(self, line: LockLine, deadline: float, limit_s: float) -> Generator[Step, Any, int]:
+    def _take_steps(self, line: LockLine, deadline: float, limit_s: float) -> Generator[Step, Any, Lease]:
         """Acquire the lock in the cluster. Wait in its line, and then poll until it is free or has expired."""
         last_version = 0
         changed_s = now_s()
@@ -115,16 +120,9 @@ class LockLease:
                     if entry is not None and not self._state.has_written(entry):
                         is_free = yield from self._has_expired(entry, step_s)
                 if is_free:
-                    self._state.in_doubt = True
-                    until_s = self._prepare_write(began_s)
-                    taken: int | None = yield self._state.key.write(version, step_s)
-                    if taken is not None:
-                        self._state.version = self._state.token = taken
-                        self._state.until_s = until_s
-                    self._state.in_doubt = False
-                    if taken is not None:
-                        yield from self._write_stamp()
-                        return taken
+                    lease = yield from self._try_write(version, began_s, step_s)
+                    if lease is not None:
+                        return lease
                 timeout_error = None
             except TimedOut as error:
                 timeout_error = error  # if the write took effect anyway, the next read finds this owner
@@ -150,13 +148,34 @@ class LockLease:
             # Alternate, because a client that always reads first loses the race against clients that write at once.
             read_first = not read_first or self._state.in_doubt
 
-    def _prepare_write(self, began_s: float) -> float:
-        """Give the next write the current `ttl_s`, which a program may assign, and return when that lease would end."""
+    def _try_write(self, version: int, began_s: float, step_s: float) -> Generator[Step, Any, Lease | None]:
+        """Acquire the lock if its key still has `version`."""
         state = self._state
-        state.key.ttl_s = self.ttl_s
-        until_s = began_s + state.key.ttl_s
-        state.until_s = min(state.until_s, until_s)  # a shorter lifetime can take effect without a reply
-        return until_s
+        key = state.key
+        key.ttl_s = ttl_s = self.ttl_s
+        state.in_doubt = True
+        taken: int | None = yield key.write(version, step_s)
+        if taken is None:
+            state.in_doubt = False
+            return None
+        lease = state.lease = Lease(key, token=taken, version=taken, until_s=began_s + ttl_s)
+        state.in_doubt = False
+        yield from self._write_stamp(lease)
+        return lease
+
+    def _keep(self, lease: Lease) -> None:
+        """Have a lock without a `ttl_s` renewed in the background."""
+        state = self._state
+        if not self._is_kept or state.lease is not lease:
+            return
+        client = self._client
+        reference = weakref.ref(self)
+
+        def has_live_holder() -> bool:
+            return state.lease is lease and state.has_live_holder(is_referenced=reference() is not None)
+
+        keeper = state.keeper = state.keeper or keeper_of(client._shared_state())
+        keeper.add(KeptLock(self.name, lease, client, client._handle, has_live_holder))
 
     def _has_expired(self, entry: Entry, step_s: float) -> Generator[Step, Any, bool]:
         """Return whether another holder wrote this version of the lock at least its `ttl_s` ago, by its own clock."""
@@ -177,10 +196,10 @@ class LockLease:
         """The timeout of a stamp operation. It is short, so that an unavailable stamp shard does not use up `ttl_s`."""
         return float(min(max(self.ttl_s / 10, MIN_STEP_S), CLEANUP_S, self._client.timeout_s))
 
-    def _write_stamp(self) -> Generator[Step, Any, None]:
+    def _write_stamp(self, lease: Lease) -> Generator[Step, Any, None]:
         """Stamp the version of the lock that this holder has just written."""
-        written = yield from self._stamp.write(self._state.key.state(self._state.version), self._stamp_timeout_s)
-        self._state.stamp_version = written or self._state.stamp_version
+        written = yield from self._stamp.write(lease.key.state(lease.version), self._stamp_timeout_s)
+        lease.stamp_version = written or lease.stamp_version
 
     def _stamp_for_holder(self) -> Generator[Step, Any, None]:
         """Before timing out, stamp a lock that has no stamp, so that later attempts count the time observed."""
@@ -196,39 +215,38 @@ class LockLease:
             if written and (yield self._state.key.read(timeout_s)) is None:  # it was released meanwhile
                 yield from self._stamp.delete(written, timeout_s)
 
-    def _renew_steps(self, caller: Caller, exclusion: Failure | None) -> Generator[Step, Any, None]:
-        token = self._taken_token(caller, exclusion)
-        self._state.failures.pop(caller, None)
-        owner = self._state.local_owner
-        if owner:
-            owner.knows_expiry = False
-            if caller is not owner.caller:
-                owner.recipient = caller
+    def _renew_steps(self, caller: Caller) -> Generator[Step, Any, None]:
+        state = self._state
+        lease = self._lease_for(caller)
+        if not self._is_kept:
+            state.stop_keeping()  # the program may have assigned `ttl_s`
         while True:
-            until_s = self._prepare_write(now_s())
-            renewed = yield self._state.key.write(self._state.version)
+            lease.key.ttl_s = ttl_s = self.ttl_s
+            until_s = now_s() + ttl_s
+            lease.until_s = min(lease.until_s, until_s)  # a shorter lifetime can take effect without a reply
+            renewed = yield lease.key.write(lease.version)
             if renewed is not None:
-                self._state.version = renewed
-                self._state.until_s = until_s
-                yield from self._write_stamp()
-                return
-            yield from self._refresh_version(caller, token)
+                break
+            yield from self._refresh_version(caller, lease)
+        lease.extend(renewed, until_s)
+        claim = state.claim_of(caller)
+        if claim is not None:
+            claim.knows_expiry = False
+            self._keep(lease)  # the keeper has given up if the holder had seen the lock expire
+        yield from self._write_stamp(lease)
 
-    def _release_steps(self, caller: Caller, exclusion: Failure | None) -> Generator[Step, Any, None]:
-        token = self._taken_token(caller, exclusion)
-        owner = self._state.local_owner
-        if self._state.is_second_release(caller):
-            raise UsageError(
-                f"this thread or task has already released the lock {self.name!r}, and another one now holds it in a "
-                "`with` block: release it only once"
-            )
-        self._state.failures.pop(caller, None)
+    def _release_steps(self, caller: Caller) -> Generator[Step, Any, None]:
+        state = self._state
+        lease = self._lease_for(caller)
+        owner = state.claim_of(caller)
+        if owner is None:
+            raise self._not_holder_error()
         in_doubt = False
-        stamp_version = self._state.stamp_version
         try:
+            state.stop_keeping()  # first, so that the lock expires if the release fails
             while True:
                 try:
-                    if (yield self._state.key.delete(self._state.version)) is not None:
+                    if (yield lease.key.delete(lease.version)) is not None:
                         break
                 except Unavailable as error:
                     # An interrupt in another thread may have closed the shared connection.
@@ -237,42 +255,57 @@ class LockLease:
                     in_doubt = True
                     continue
                 if not in_doubt:
-                    yield from self._refresh_version(caller, token)
+                    yield from self._refresh_version(caller, lease)
                     continue
-                entry = yield self._state.key.read()
-                if not self._state.key.is_ours(entry) or self._state.token != token:
+                entry = yield lease.key.read()
+                if not lease.key.is_ours(entry) or state.lease is not lease:
                     break
-                self._state.version = entry.version
-            if self._state.token == token:  # otherwise the lock had expired, and the next caller has it already
-                self._state.token = None
-            yield from self._stamp.delete(stamp_version, self._stamp_timeout_s)
-            self._state.note_release(caller, owner)
-            if self._state.local_owner is owner:
-                self._state.release_locally()
+                lease.version = entry.version
+            if state.lease is lease:  # otherwise the lock had expired, and the next caller has it already
+                state.lease = None
+            yield from self._stamp.delete(lease.stamp_version, self._stamp_timeout_s)
+            if state.local_owner is owner:
+                state.release_locally()
         except ZkvError as error:
-            may_be_deleted = in_doubt or error.outcome_unknown
-            if may_be_deleted and self._state.token == token:
-                self._state.until_s = 0.0  # another client may have the lock by now
-            if owner is not None and not isinstance(error, LockLost):
-                owner.knows_expiry = True
-                owner.recipient = None
+            if in_doubt or error.outcome_unknown:
+                lease.until_s = 0.0  # another client may have the lock by now
+            owner.knows_expiry = True
             raise
         except BaseException:
-            if self._state.local_owner is owner:
+            if state.local_owner is owner:
                 self._abandon()
-                self._state.note_release(caller, owner)
-                self._state.release_locally()
+                state.release_locally()
             raise
+
+    def _lease_for(self, caller: Caller) -> Lease:
+        """Return the lease that the caller wants to renew or release. Raises UsageError and LockLost."""
+        state = self._state
+        lease = state.lease_for(caller)
+        if lease is not None:
+            return lease
+        if state.contenders.get(caller):
+            state.contenders[caller] = False
+            reason = "another caller that shares this object took it over"
+            raise LockLost(f"the lock {self.name!r} is no longer held: {reason}")
+        if state.lease is not None:
+            raise self._not_holder_error()
+        raise UsageError(f"the lock {self.name!r} is not held: acquire() it first")
+
+    def _not_holder_error(self) -> UsageError:
+        return UsageError(
+            f"the lock {self.name!r} is held by another thread or task: acquire() it first. If the holder has handed "
+            "it over, first assign the holder's token to `lock.token`"
+        )
 
     # --- recovery from interrupts and lost replies --------------------------------------------------------------------
 
     def _abandon(self) -> None:
         """Release the lock after an interrupt, if it is held or may be held."""
-        if self._state.in_doubt or self._state.token is not None:
+        if self._state.in_doubt or self._state.lease is not None:
             # Switch to a new owner id, so that the cleanup cannot delete a lock that is acquired later.
             left = self._state.key
             self._state.key = LockRecord(self.name, self.ttl_s)
-            self._state.token = None
+            self._state.end_lease()
             self._state.in_doubt = False
             self._state.abandoned.append(left)
             self._run_cleanup(_cleanup_steps(left, self._stamp))
@@ -281,54 +314,25 @@ class LockLease:
         """Run the cleanup steps, either immediately or in a separate task."""
         raise NotImplementedError
 
-    def _refresh_version(self, caller: Caller, token: int) -> Generator[Step, Any, None]:
-        """Read the lock after a version mismatch, and adopt its version. Raise LockLost if this owner no longer has it.
+    def _refresh_version(self, caller: Caller, lease: Lease) -> Generator[Step, Any, None]:
+        """Read the lock after a version mismatch, and adopt its version. Raise LockLost if the lease has ended.
 
-        The lock is still held if the mismatch comes from an earlier write of this owner whose reply was lost.
+        The lock is still held if the mismatch comes from the keeper's renewal, or from a write whose reply was lost.
         """
-        entry = yield self._state.key.read()
-        if self._state.token not in (token, None):
-            raise self._displaced_error()
-        if not self._state.key.is_ours(entry):
-            self._state.token = None
-            self._notice_loss(caller)
-            reason = "it was released, or the cluster was restarted without its data or from a backup"
-            if entry is not None:
-                reason = f"another client acquired it after its ttl_s of {self.ttl_s:g} s, or its key was deleted"
-            raise LockLost(f"the lock {self.name!r} is no longer held: {reason}")
-        self._state.version = entry.version
-
-    def _notice_loss(self, caller: Caller) -> None:
-        """Let others use this object if the caller, which is about to learn that the lock is lost, has acquired it.
-
-        That thread or task remains the local owner until it notices the loss itself. Otherwise another one could
-        acquire the lock through this object, and the first would believe that it still held it.
-        """
-        claim = self._state.local_owner
-        if claim is not None and claim not in self._state.acquiring and caller.runner() is claim.caller.runner():
-            self._state.failures[caller] = Failure(last_claim=0)  # it may be handed the lock of the next holder
-            self._state.release_locally()
-
-    def _displaced_error(self) -> LockLost:
-        return LockLost(
-            f"the lock {self.name!r} is no longer held: another caller that shares this object took it over"
-        )
-
-    def _taken_token(self, caller: Caller, exclusion: Failure | None) -> int:
-        """Return the token of the lock that the caller wants to renew or release. Raises UsageError and LockLost."""
-        if exclusion is not None and exclusion.is_takeover:
-            self._state.note_failure(caller)
-            raise self._displaced_error()
-        token = self._state.token
-        if token is None:
-            self._notice_loss(caller)
-            raise UsageError(f"the lock {self.name!r} is not held: acquire() it first")
-        if exclusion is not None:
-            raise UsageError(
-                f"the lock {self.name!r} is not held by this thread or task: acquire() it first. If the holder has "
-                "handed it over, first assign the holder's token to `lock.token`"
-            )
-        return token
+        state = self._state
+        entry = yield lease.key.read()
+        if state.lease is lease and lease.key.is_ours(entry):
+            lease.version = entry.version
+            return
+        lease.until_s = 0.0
+        # Only the holder frees the object. A rival must not acquire it while the holder knows nothing of the loss.
+        if state.lease is lease and state.claim_of(caller) is not None:
+            state.end_lease()
+            state.release_locally()
+        reason = "it was released, or the cluster was restarted without its data or from a backup"
+        if entry is not None:
+            reason = f"another client acquired it after its ttl_s of {self.ttl_s:g} s, or its key was deleted"
+        raise LockLost(f"the lock {self.name!r} is no longer held: {reason}")
 
 
 def _cleanup_steps(key: LockRecord, stamp: LockStamp) -> Generator[Step, Any, None]:

@@ -7,6 +7,7 @@ locks are read from the primary, acknowledged by all in-sync replicas, and store
 from __future__ import annotations
 
 import secrets
+from dataclasses import dataclass
 from typing import Any, Final
 
 from zkv.client.plans import One
@@ -16,6 +17,7 @@ from zkv.core import operations
 from zkv.core.client.calls import OpResult
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
+from zkv.runtime.clock import now_s
 from zkv.values import TYPED
 
 LOCK_PREFIX: Final = "zkv:lock:"
@@ -48,7 +50,7 @@ class LockRecord:
             operations.PUT_IF_VERSION,
             self._key,
             self._new_version,
-            value=TYPED.encode([self._owner, self.ttl_s]),
+            value=self.value(self.ttl_s),
             operand=version,
             timeout_s=timeout_s,
             ack=wire.ACK_ALL,
@@ -64,6 +66,10 @@ class LockRecord:
             timeout_s=timeout_s,
             ack=wire.ACK_ALL,
         )
+
+    def value(self, ttl_s: float) -> Any:
+        """Return the encoded value with which this owner holds the lock for `ttl_s`."""
+        return TYPED.encode([self._owner, ttl_s])
 
     def state(self, version: int, value: Any = None) -> str:
         """Return a string that identifies one write of the lock. Without a `value`, the write is this owner's."""
@@ -93,4 +99,26 @@ class LockRecord:
         return reply.version
 
 
-__all__ = ["LOCK_PREFIX", "LockRecord"]
+@dataclass(eq=False, slots=True)
+class Lease:
+    """One acquisition of a lock. A late reply changes only its own lease, and not that of the next holder."""
+
+    key: LockRecord
+    token: int
+    version: int
+    until_s: float
+    stamp_version: int = 0
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether its time to live has not run out."""
+        return now_s() < self.until_s
+
+    def extend(self, version: int, until_s: float) -> None:
+        """Record a renewal, unless another thread already knows of it or of a later one."""
+        if version > self.version:
+            self.version = version
+            self.until_s = until_s
+
+
+__all__ = ["LOCK_PREFIX", "Lease", "LockRecord"]

@@ -1,18 +1,25 @@
-"""What one process knows about a lock object, and which of its threads or tasks may use that object."""
+"""What one process knows about a lock object, and which of its threads or tasks may use that object.
+
+Only the *holder* may release the lock. That is the caller that has acquired it, or the last one to have assigned its
+token. A *rival* is any other caller that has ever tried to acquire the lock through this object. To a rival, the object
+looks as if it were not held. All remaining callers can only be working for the holder, so they see its token, and may
+renew its lock.
+"""
 
 from __future__ import annotations
 
 import threading
 from collections import deque
+from dataclasses import dataclass
 from typing import Final, NamedTuple
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, ref
 
 from zkv.client.contention.key_queues import Ticket
 from zkv.client.recipes.blocks import WithBlock
-from zkv.client.recipes.callers import Caller
-from zkv.client.recipes.lock_claims import Claim, Failure, Failures
+from zkv.client.recipes.callers import Caller, Runner, has_exited
+from zkv.client.recipes.lock_keeper import LockKeeper
 from zkv.client.recipes.lock_line import LockLine
-from zkv.client.recipes.lock_record import LockRecord
+from zkv.client.recipes.lock_record import Lease, LockRecord
 from zkv.client.recipes.lock_stamp import StampReading
 from zkv.client.results import Entry
 from zkv.runtime.clock import now_s
@@ -24,6 +31,39 @@ After a shorter time it does not ask, because a waiting process then polls often
 """
 ABANDONED_KEPT: Final = 64
 """How many interrupted calls an object remembers."""
+
+
+@dataclass(eq=False)
+class Claim:
+    """One call of `acquire`, and the time for which it holds the lock."""
+
+    caller: Caller
+    runner: ref[Runner]
+    """Who runs the call. This is a task of its own under `asyncio.gather`, and under `wait_for` in Python 3.11.
+
+    The reference is weak, because the result of a finished task can be the lock object.
+    """
+    is_acquiring: bool = True
+    knows_expiry: bool = False
+    """Whether the caller has been told that it no longer holds the lock. It may then never call `release`."""
+
+    def repeats(self, earlier: Claim) -> bool:
+        """Return whether the caller would wait for itself if it waited for the earlier claim."""
+        if self.runner() is earlier.runner():
+            return True
+        return self.caller is earlier.caller and has_exited(earlier.runner())
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether nobody can be expected to release the lock.
+
+        The end of a pool's job is not enough, because the code that awaited `to_thread(lock.acquire)` is still at work.
+        """
+        if self.is_acquiring:
+            return False
+        if self.knows_expiry:
+            return True
+        return has_exited(self.caller.runner()) and has_exited(self.runner())
 
 
 class HolderTurn(NamedTuple):
@@ -41,9 +81,10 @@ class LockState:
         self.key = LockRecord(name, ttl_s)
         self.abandoned: deque[LockRecord] = deque(maxlen=ABANDONED_KEPT)
         """The owners of interrupted calls. If their cleanup has met an outage, the lock may still name one of them."""
-        self.token: int | None = None
-        self.version = self.stamp_version = 0
-        self.until_s = 0.0
+        self.lease: Lease | None = None
+        """The acquisition that has been neither released nor found to be lost."""
+        self.keeper: LockKeeper | None = None
+        """The keeper that renews `lease`, if any."""
         self.seen = ""
         self.seen_s = 0.0
         """Another holder's lock has been in the state `seen` since at least this time. Kept between attempts."""
@@ -53,13 +94,8 @@ class LockState:
         """Whether the lock may have been acquired by a write that received no reply."""
         self.local_owner: Claim | None = None
         """The call that holds or is acquiring the lock through this object. Others that share the object wait."""
-        self.acquiring: set[Claim] = set()
-        """The calls of `acquire` that have not returned."""
-        self.failures = Failures()
-        self._former_holders: WeakSet[Caller] = WeakSet()
-        """The callers that have released a lock of their own through this object."""
-        self._last_claim = self._first_busy_claim = 0
-        """The numbers of the newest claim, and of the one that began the busy period."""
+        self.contenders: WeakKeyDictionary[Caller, bool] = WeakKeyDictionary()
+        """The holder and its rivals, each with whether another caller has taken its expired lock over."""
         self.block: WithBlock | None = None
         """The `with` block until whose end `local_owner` stays set, even if the lock is released or lost earlier."""
         self.turn: HolderTurn | None = None
@@ -70,7 +106,8 @@ class LockState:
     @property
     def is_valid(self) -> bool:
         """Whether some caller has acquired the lock, and its time to live has not run out."""
-        return self.token is not None and now_s() < self.until_s
+        lease = self.lease
+        return lease is not None and lease.is_valid
 
     def has_written(self, entry: Entry) -> bool:
         """Return whether this object has written the lock, so that it may replace it at once."""
@@ -79,89 +116,77 @@ class LockState:
     # --- what a caller may see and do ---------------------------------------------------------------------------------
 
     def claim_of(self, caller: Caller) -> Claim | None:
-        """Return the local owner if the caller has made that claim, or has renewed its lock."""
+        """Return the local owner if that is the caller's claim."""
         owner = self.local_owner
-        return owner if owner is not None and caller in (owner.caller, owner.recipient) else None
+        return owner if owner is not None and owner.caller is caller else None
 
-    def is_held_by(self, caller: Caller) -> bool:
-        """Return whether the lock is valid, and the caller has acquired it or may have been handed it."""
+    def lease_for(self, caller: Caller) -> Lease | None:
+        """Return the lease, unless the caller is a rival of its holder."""
+        lease = self.lease  # first, because a rival can take the object over between two statements
+        if self.claim_of(caller) is None and caller in self.contenders:
+            return None
+        return lease
+
+    def is_held_for(self, caller: Caller) -> bool:
+        """Return whether the lock is valid, and the caller is no rival of its holder."""
+        lease = self.lease_for(caller)
+        is_held = lease is not None and lease.is_valid
         claim = self.claim_of(caller)
-        if claim:
-            claim.knows_expiry = not self.is_valid
-            return not claim.knows_expiry
-        failure = self.failures.get(caller)
-        if failure and not failure.is_checked:
-            failure.is_checked = True
-            return False
-        return self.is_valid and self.exclusion(caller) is None
+        if claim is not None:
+            claim.knows_expiry = not is_held
+        return is_held
 
-    def exclusion(self, caller: Caller) -> Failure | None:
-        """Return the failure because of which the caller may not renew or release the lock, or None if it may."""
-        if self.claim_of(caller):
-            return None
+    def has_live_holder(self, *, is_referenced: bool) -> bool:
+        """Return whether somebody may still rely on the lock. `is_referenced` says whether the lock object exists."""
         owner = self.local_owner
-        failure = self.failures.get(caller)
-        handled = self.failures.being_handled()
-        if failure is None:  # a later claim may be the handler's own retry
-            if handled and owner and owner.number <= handled.last_claim:
-                return handled
-            return None
-        may_be_handed = failure.last_claim < self._first_busy_claim and owner not in self.acquiring and not self.block
-        if not may_be_handed:
-            return failure
-        if handled or failure.is_takeover:
-            return failure
-        return None
-
-    def is_second_release(self, caller: Caller) -> bool:
-        """Return whether a former holder would free the lock of another caller that is inside its `with` block.
-
-        That caller releases the lock itself. Any other holder may have handed the lock over.
-        """
-        owner = self.local_owner
-        if self.block is None or owner is None or owner.caller is caller:
+        block = self.block
+        if owner is None or owner.knows_expiry:
             return False
-        if owner.caller.has_ended:  # it has entered the block on behalf of another caller
+        if block is not None and not block.is_running:
             return False
-        return caller in self._former_holders
-
-    def note_release(self, caller: Caller, owner: Claim | None) -> None:
-        """Remember that a caller has released its own lock. One that releases the locks of others may do so again."""
-        if owner is not None and caller is owner.caller:
-            self._former_holders.add(caller)
-
-    def note_failure(self, subject: Caller | BaseException, *, is_takeover: bool = False) -> None:
-        """Remember that a caller, or the code that handles an error, does not hold the lock."""
-        self.failures[subject] = Failure(self._last_claim, is_takeover)
+        if not owner.caller.has_ended:
+            return True
+        # A job of a pool may have acquired the lock for other code, and a framework may enter a block in one thread or
+        # task and leave it in another. Either needs the object.
+        return is_referenced and (block is not None or not owner.is_abandoned)
 
     # --- changes of the local owner -----------------------------------------------------------------------------------
-
-    def begin_acquiring(self, claim: Claim) -> None:
-        """Register a call of `acquire`, which starts a busy period if the object is not in use."""
-        self.acquiring.add(claim)
-        claim.number = self._last_claim = self._last_claim + 1
-        if self.local_owner is None and len(self.acquiring) == 1:
-            self._first_busy_claim = claim.number
 
     def claim_locally(self, claim: Claim) -> bool:
         """Make `claim` the local owner, unless another caller may still believe that it holds the lock."""
         with self.guard:
             owner = self.local_owner
             if owner is not None:
-                is_abandoned = owner.is_abandoned and self.block is None and owner not in self.acquiring
+                is_abandoned = owner.is_abandoned and self.block is None
                 if self.is_valid or not (claim.repeats(owner) or is_abandoned):
                     return False
-                self.note_failure(owner.caller, is_takeover=True)
+                self.contenders[owner.caller] = owner.caller is not claim.caller
+                self.end_lease()
                 self._end_turn()
             self.local_owner = claim
             return True
 
     def hand_to(self, caller: Caller) -> None:
         """Treat the caller as the one that has acquired the lock."""
-        self.failures.pop(caller, None)
         owner = self.local_owner
-        if owner is not None:
-            owner.caller, owner.runner, owner.recipient = caller, caller.runner(), None
+        if owner is not None and owner.caller is not caller:
+            self.contenders[caller] = False
+            owner.runner = caller.runner
+            owner.caller = caller
+            owner.knows_expiry = False
+
+    def stop_keeping(self) -> None:
+        """End the renewals in the background."""
+        keeper = self.keeper
+        lease = self.lease
+        if keeper is not None and lease is not None:
+            keeper.discard(lease)
+        self.keeper = None
+
+    def end_lease(self) -> None:
+        """Forget the acquisition."""
+        self.stop_keeping()
+        self.lease = None
 
     def release_locally(self) -> None:
         """Let other threads or tasks use this object, unless the local owner is still inside its `with` block."""
@@ -183,9 +208,10 @@ class LockState:
 
         If the release failed, the next `acquire` must check whether this owner still has the lock.
         """
-        if self.token is not None:
+        if self.lease is not None:
             self.in_doubt = True
-        self.token = self.block = self.local_owner = None
+            self.end_lease()
+        self.block = self.local_owner = None
         self._end_turn()
 
     def end_interrupted_block(self) -> None:

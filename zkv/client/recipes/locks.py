@@ -1,14 +1,16 @@
 """Distributed locks with a time to live and fencing tokens.
 
-`zkv.client.recipes.lock_lease` explains why a lock never has two holders at once.
+`zkv.client.recipes.lock_lease` explains why a lock never has two holders at once. A lock without a `ttl_s` is renewed
+until its holder releases it or dies (`zkv.client.recipes.lock_keeper`).
 
 Waiting callers get the lock in the order of their arrival. Those of one connection queue in their process
 (`zkv.client.contention`), and the first of each process queues in the cluster (`zkv.client.recipes.lock_line`), so only
 one caller polls the lock. Exclusion does not depend on either queue.
 
 Threads that share a `Lock` object, and tasks that share an `AsyncLock` object, exclude each other as with
-`threading.Lock` or `asyncio.Lock`: the second waits until the first has released it. A copy in a forked child, or an
-unpickled copy, is a separate lock object with the same name, and is not held.
+`threading.Lock` or `asyncio.Lock`: the second waits until the first has released it. Only the holder can release it
+(`zkv.client.recipes.lock_state`). A copy in a forked child, or an unpickled copy, is a separate lock object with the
+same name, and is not held.
 
 A lock with a time to live cannot guarantee that only its holder acts. A holder that was paused for longer than `ttl_s`
 may still believe that it holds the lock after another client has acquired it. Each holder therefore gets a *fencing
@@ -28,19 +30,19 @@ from __future__ import annotations
 from collections.abc import Generator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
+from weakref import ref
 
 from zkv.client.contention.key_queues import Ticket
 from zkv.client.plans import Awaiting, Blocking, FullClient, Pause, Step, bind_operations, operation
 from zkv.client.recipes.blocks import WithBlock, tracked_exit
 from zkv.client.recipes.callers import Caller, Runner, caller_in, current_task, current_thread
-from zkv.client.recipes.lock_claims import Claim
 from zkv.client.recipes.lock_lease import MAX_POLL_S, LockLease
 from zkv.client.recipes.lock_line import LockLine
-from zkv.client.recipes.lock_state import HolderTurn
+from zkv.client.recipes.lock_state import Claim, HolderTurn
 from zkv.client.recipes.waits import checked_wait_s
 from zkv.client.results import MaybeNone
 from zkv.core.durations import Duration, seconds
-from zkv.errors import TimedOut, UsageError, ZkvError
+from zkv.errors import LockLost, TimedOut, UsageError, ZkvError
 from zkv.runtime.clock import now_s
 from zkv.runtime.randomness import SYSTEM_RANDOM
 
@@ -61,28 +63,33 @@ class LockOperations(LockLease):
         """The fencing token, which is greater than that of every previous holder.
 
         It is None before the lock is acquired, and after it has been released or found to be lost. It stays set when
-        the time to live runs out, so use `held` to check whether the lock is still valid. A thread or task that
-        assigns the holder's token to it becomes the holder.
+        the time to live runs out, so use `held` to check whether the lock is still valid.
+
+        A thread or task that assigns the holder's token to it becomes the holder. The assignment raises LockLost if
+        that holder's lock has ended.
 
         >>> with kv.lock("report") as lock:
         ...     lock.token > 0
         True
         """
-        return None if self._state.exclusion(self._caller()) else self._state.token
+        lease = self._state.lease_for(self._caller())
+        return None if lease is None else lease.token
 
     @token.setter
-    def token(self, token: int | None) -> None:
+    def token(self, token: int) -> None:
         state = self._state
-        if token is None or state.token is None or state.local_owner is None:
-            state.token = token
-        elif token == state.token:
-            state.note_failure(state.local_owner.caller)
-            state.hand_to(self._caller())
-        else:
-            state.note_failure(self._caller(), is_takeover=True)
+        caller = self._caller()
+        with state.guard:
+            lease = state.lease
+            # The renewals of a lock end for good if it expires after the death of its holder.
+            if lease is not None and lease.token == token and (lease.is_valid or not self._is_kept):
+                state.hand_to(caller)
+                return
+        state.contenders.setdefault(caller, False)
+        raise LockLost(f"cannot hand the lock {self.name!r} over: it is not held with the token {token!r}")
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._client, self.name, self.ttl_s)
+        return type(self), (self._client, self.name, None if self._is_kept else self.ttl_s)
 
     def _caller(self) -> Caller:
         return caller_in(self._runner())
@@ -95,17 +102,18 @@ class LockOperations(LockLease):
     def held(self) -> bool:
         """True if the lock has been acquired and its time to live has not run out by this process's clock.
 
-        It is false for a thread or task whose own `acquire` has failed, even if another one holds the lock through the
-        same object. Reading this property sends no request.
+        A thread or task that has ever called `acquire` on this object sees only its own acquisition, here and in
+        `token`. Any other sees that of the holder. Reading this property sends no request.
 
         >>> lock = kv.lock("report")
         >>> lock.held, lock.token
         (False, None)
         """
-        return self._state.is_held_by(self._caller())
+        return self._state.is_held_for(self._caller())
 
     def __repr__(self) -> str:
-        state = f"held, token {self._state.token}" if self._state.is_valid else "not held"
+        lease = self._state.lease
+        state = f"held, token {lease.token}" if lease is not None and lease.is_valid else "not held"
         return f"<{type(self).__name__} {self.name!r}: {state}>"
 
     @operation
@@ -127,29 +135,26 @@ class LockOperations(LockLease):
         zkv.errors.TimedOut: could not acquire the lock 'report' within 0 s
         """
         caller = self._caller()  # the steps may run in another task, or be cancelled before they start
-        self._state.note_failure(caller)
+        self._state.contenders[caller] = False
         return self._acquire_steps(caller, checked_wait_s(seconds(timeout_s), self._client.timeout_s))
 
     @operation
     def renew(self) -> Generator[Step, Any, None]:
-        """Extend the lock to `ttl_s` seconds from now.
+        """Extend the lock to `ttl_s` seconds from now. A lock that was created without `ttl_s` does not need this.
 
         Raises LockLost if the lock has been taken over or deleted, and UsageError if it was not acquired.
 
         >>> with kv.lock("report", ttl_s=5) as lock:
         ...     lock.renew()  # call this periodically during long work
         """
-        caller = self._caller()
-        return self._renew_steps(caller, self._state.exclusion(caller))
+        return self._renew_steps(self._caller())
 
     @operation
     def release(self) -> Generator[Step, Any, None]:
         """Release the lock.
 
-        Raises LockLost if the lock has been taken over or deleted, and UsageError if it was not acquired.
-
-        Release a shared object only once. If another thread or task has acquired it since, a second call frees that
-        holder's lock. It raises UsageError instead if that holder is inside its own `with` block.
+        Raises LockLost if the lock has been taken over or deleted, and UsageError if the calling thread or task has
+        neither acquired it nor assigned its `token`.
 
         >>> lock = kv.lock("report", ttl_s=5)
         >>> token = lock.acquire()
@@ -157,13 +162,12 @@ class LockOperations(LockLease):
         >>> kv.lock("report").acquire(timeout_s=0) > token
         True
         """
-        caller = self._caller()
-        return self._release_steps(caller, self._state.exclusion(caller))
+        return self._release_steps(self._caller())
 
     def _acquire_steps(self, caller: Caller, limit_s: float) -> Generator[Step, Any, int]:
         deadline = now_s() + limit_s
         state = self._state
-        claim = Claim(caller, self._runner())
+        claim = Claim(caller, ref(self._runner()))
         state.end_interrupted_block()
         owner = state.local_owner
         if owner is not None and claim.repeats(owner) and state.is_valid:
@@ -172,32 +176,29 @@ class LockOperations(LockLease):
         line = LockLine(self._client, self.name, ticket, deadline)
         try:
             try:
-                state.begin_acquiring(claim)
                 if not (ticket.try_take((), (line.lock_key,)) or (yield from ticket.wait(lambda _: 1000 * deadline))):
                     ticket.release()  # it still makes one attempt, because the holder may have expired
                 yield from self._wait_for_object(claim, ticket, deadline, limit_s)
-                token = yield from self._take_steps(line, deadline, limit_s)
-                ticket.renew(1000 * self.ttl_s)
-                state.turn = HolderTurn(ticket, line, now_s())
-                yield from line.leave()
-                claim.knows_expiry = False
-                state.failures.pop(caller, None)
-                state.acquiring.discard(claim)
-                return token
-            except ZkvError as error:
-                state.note_failure(error)
+                lease = yield from self._take_steps(line, deadline, limit_s)
+            except ZkvError:
                 if state.local_owner is claim:
                     state.release_locally()
                 yield from line.leave()
                 raise
+            ticket.renew(1000 * self.ttl_s)
+            state.turn = HolderTurn(ticket, line, now_s())
+            yield from line.leave()
+            claim.knows_expiry = False
+            self._keep(lease)
+            claim.is_acquiring = False
+            return lease.token
         except BaseException as error:  # includes GeneratorExit, which means that the caller was interrupted
+            claim.is_acquiring = False
             ticket.release()
             line.abandon()
-            if not isinstance(error, ZkvError) and state.local_owner is claim:
+            if state.local_owner is claim and (state.lease is not None or not isinstance(error, ZkvError)):
                 self._abandon()
                 state.release_locally()
-            state.note_failure(caller)
-            state.acquiring.discard(claim)
             raise
 
     def _wait_for_object(
@@ -244,7 +245,7 @@ class Lock(LockOperations, Blocking):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
-            if self._state.token is not None:
+            if self._state.lease is not None:
                 self._state.hand_to(self._caller())  # a framework may enter and leave the block in different threads
                 self.release()
         except ZkvError:
@@ -290,8 +291,6 @@ class AsyncLock(LockOperations, Awaiting):
         try:
             return await self._client._run(plan)
         except CancelledError as error:
-            if self._caller() in self._state.failures:
-                self._state.note_failure(error)  # `wait_for` makes it the cause of its TimeoutError
             cancellation = error
             cleanup = self._cleanup_task
             self._cleanup_task = None
@@ -313,7 +312,7 @@ class AsyncLock(LockOperations, Awaiting):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
-            if self._state.token is not None:
+            if self._state.lease is not None:
                 self._state.hand_to(self._caller())
                 with self._client._cleanups.in_progress():
                     await self.release()

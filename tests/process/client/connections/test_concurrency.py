@@ -276,10 +276,11 @@ def test_thread_that_lost_shared_lock_does_not_release_next_holder(shared: Clien
             second = pool.submit(lock.acquire, WAIT_S)
             lock.renew()
         token = second.result(WAIT_S)
-        assert lock.token == token
-        lock.renew()
+        assert lock.token is None
         with raises(TimedOut):
             lock.acquire(timeout_s=0)
+        lock.token = token
+        lock.renew()
         lock.release()
 
 

@@ -1,12 +1,14 @@
 """Threads that share a lock object, and programs that seed the global random generator."""
 
+import asyncio
+import contextvars
 import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from zkv import TimedOut, UsageError
+from zkv import AsyncClient, TimedOut, UsageError
 
 pytestmark = pytest.mark.process
 CLUSTER_NODES = 1
@@ -18,17 +20,16 @@ def kv(cluster):
         yield client
 
 
-def test_thread_that_has_failed_cannot_free_the_lock_but_can_be_handed_a_later_one(kv):
+def test_thread_that_has_failed_cannot_free_the_lock_but_can_be_handed_it(kv):
     lock = kv.lock("report", 60)
     with ThreadPoolExecutor(1) as other:
-        other.submit(lock.acquire).result()
+        token = other.submit(lock.acquire).result()
         with pytest.raises(TimedOut):
             lock.acquire(0)
+        assert not lock.held
         with pytest.raises(UsageError):
             lock.release()
-        other.submit(lock.release).result()
-        other.submit(lock.acquire).result()
-        assert not lock.held, "a cleanup may be late"
+        lock.token = token
         lock.release()
     assert kv.lock("report").acquire(0)
 
@@ -42,7 +43,8 @@ def test_failure_of_one_job_does_not_concern_the_next_job_of_its_thread(kv):
     with ThreadPoolExecutor(1) as pool, kv.lock("pool", 60) as lock:
         assert pool.submit(give_up).result() == (False, False)
         assert pool.submit(lambda: lock.held).result()
-        pool.submit(lock.release).result()
+        with pytest.raises(UsageError):
+            pool.submit(lock.release).result()
 
 
 def test_thread_that_has_failed_can_end_the_block_of_another(kv):
@@ -55,7 +57,7 @@ def test_thread_that_has_failed_can_end_the_block_of_another(kv):
     assert kv.lock("block").acquire(0)
 
 
-def test_thread_cannot_release_twice_but_can_release_for_a_job_that_has_ended(kv):
+def test_thread_cannot_release_twice(kv):
     lock, is_inside, may_leave = kv.lock("twice", 60), threading.Event(), threading.Event()
 
     def hold():
@@ -68,24 +70,42 @@ def test_thread_cannot_release_twice_but_can_release_for_a_job_that_has_ended(kv
         holder = other.submit(hold)
         lock.release()
         assert is_inside.wait(30)
-        with pytest.raises(UsageError, match="already released"):
+        with pytest.raises(UsageError, match="another thread"):
             lock.release()
         may_leave.set()
         holder.result()
-        other.submit(lock.acquire).result()
-        assert lock.held
-        lock.release()
     assert kv.lock("twice").acquire(0)
 
 
-def test_expired_lock_of_a_finished_job_keeps_the_object_until_another_job_releases_it(kv):
+def test_expired_lock_of_a_finished_job_keeps_the_object_until_it_is_handed_over_and_released(kv):
     lock = kv.lock("expired", 0.01)
     with ThreadPoolExecutor(1) as pool:
-        pool.submit(lock.acquire).result()
+        token = pool.submit(lock.acquire).result()
         with pytest.raises(TimedOut, match="shares this object"):
             lock.acquire(0.1)
-        pool.submit(lock.release).result()
+        with pytest.raises(UsageError):
+            pool.submit(lock.release).result()
+        lock.token = token
+        lock.release()
         assert lock.acquire()
+
+
+def test_main_thread_stays_the_holder_in_another_context(kv):
+    lock = kv.lock("cell")
+    contextvars.Context().run(lock.acquire)
+    contextvars.Context().run(lock.release)
+
+
+def test_task_stays_the_holder_while_it_uses_a_blocking_lock(kv):
+    async def main():
+        async with AsyncClient(kv.manager, timeout_s=30) as client:
+            outer, inner = client.lock("outer"), kv.lock("inner")
+            await outer.acquire()
+            inner.acquire()
+            await outer.release()
+            inner.release()
+
+    asyncio.run(main())
 
 
 def test_scans_and_waits_leave_the_global_random_generator_alone(kv):

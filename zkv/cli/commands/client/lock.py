@@ -60,7 +60,7 @@ def run_locked(kv: Client, lock: Lock, command: Sequence[str], environment: Mapp
         status = wait_for_status(child)
         renewer.stop()
         # Release even a lock that counts as lost: if it is still ours, the next client need not wait for it to expire.
-        released, lost_on_release = _release(lock) if lock.token is not None else (False, "")
+        released, lost_on_release = _release(lock)
     if lost_on_release and not renewer.lost:
         echo(lost_on_release, err=True)
     return LockedRun(status, token, renewer.lost or lost_on_release, released)
