@@ -10,12 +10,15 @@ Invariants:
   that a wrong clock has put far into the future. It is disregarded, because it would suspend the series.
 - The next job is added when the marker's job has started or is gone, whatever its outcome. No failure can therefore end
   the series, and only one job waits for its first attempt. Periods that pass while it waits are skipped.
-- The series depends on nothing in a worker's memory.
+- A job's delay runs on the cluster's clock. A worker corrects that delay when it starts, and when its own clock has
+  been set. It does so at no other time, because workers whose clocks differ would keep moving the job.
+- The series continues without anything in a worker's memory.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import time
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
@@ -23,6 +26,7 @@ from typing import Final, NamedTuple
 from zkv.client import AsyncClient
 from zkv.client.recipes.queues.layout import QueueKeys
 from zkv.client.transactions.interface import AsyncTransaction
+from zkv.runtime.clock import now_s
 from zkv.worker.schedules import Schedule
 
 CHECK_S: Final = 10.0
@@ -33,6 +37,8 @@ TAKE_S: Final = 0.1
 """An idle worker has usually taken a job this long after it became ready."""
 MAX_SKEW_S: Final = 60.0
 """The largest difference between the workers' clocks with which no period is added twice."""
+TOLERANCE_S: Final = 2.0
+"""A smaller error of a clock or of a job's delay is not corrected."""
 IMMINENT_S: Final = 3 * CHECK_S
 """A job that is due this soon is replaced only by an earlier one. While workers with two schedules keep replacing each
 other's jobs, the periods of both therefore run."""
@@ -62,6 +68,8 @@ class Series:
         self._queue = kv.queue(queue_name)
         self._key = QueueKeys(queue_name).schedule
         self._schedule = schedule
+        self._checked_offset_s = math.inf
+        """The date minus `now_s` when the waiting job was last found to be on time."""
 
     async def advance(self) -> float:
         """Add the next job if it is time for that, and return the seconds until the next call is needed."""
@@ -77,7 +85,28 @@ class Series:
             return READY_CHECK_S
         if self._must_replace(marker, job.due_in_s):
             return await self._add(marker, after_s=marker.previous_s, replaces=True)
+        if self._is_mistimed(marker, job.due_in_s):
+            return await self._correct(marker)
         return min(job.due_in_s + TAKE_S, CHECK_S)
+
+    def _is_mistimed(self, marker: Marker, due_in_s: float) -> bool:
+        """Return whether the marker's job is not due at its period, unless that was checked with the present clock."""
+        time_s = time.time()
+        offset_s = time_s - now_s()
+        if marker.schedule != str(self._schedule) or abs(offset_s - self._checked_offset_s) <= TOLERANCE_S:
+            return False
+        if abs(time_s + due_in_s - marker.period_s) > TOLERANCE_S:
+            return True
+        self._checked_offset_s = offset_s
+        return False
+
+    async def _correct(self, old: Marker) -> float:
+        """Add the marker's job again, or an earlier one if a fast clock has skipped that. Return like `advance`."""
+        new = old._replace(period_s=min(old.period_s, self._next_period(old.previous_s)))
+        if await self._kv.transact(self._move_marker, old, new, True):
+            added = job_id(new.period_s)
+            log.info("the job %s of the queue %r is now due by this worker's clock", added, self._queue.name)
+        return TAKE_S
 
     def _must_replace(self, marker: Marker, due_in_s: float) -> bool:
         """Return whether the marker's job, which is not yet due, must give way to one of this worker's schedule."""

@@ -114,6 +114,44 @@ async def test_worker_with_a_wrong_date_does_not_suspend_the_series(part, clock,
     assert await run_next(part) == 2
 
 
+async def due_in_s(part):
+    job = await part.kv.queue("jobs").get(periodic.job_id(MIDNIGHT_S + await waiting(part)))
+    return job.due_in_s
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("error_s", [-600, 600, 5 * HOUR_S, YEAR_S])
+@on_cluster
+async def test_waiting_job_follows_a_corrected_clock(part, clock, error_s, restarts):
+    schedule = parse_cron("0 3 * * *", None, 0)
+    worker = series(part, schedule)
+    clock.error_s = error_s
+    for _ in range(2):
+        await worker.advance()
+    clock.error_s = 0
+    await (series(part, schedule) if restarts else worker).advance()
+    assert (await waiting(part), await due_in_s(part)) == (3 * HOUR_S, pytest.approx(3 * HOUR_S, abs=1))
+
+
+@on_cluster
+async def test_period_that_has_passed_by_the_corrected_clock_runs_at_once(part, clock):
+    worker = series(part, parse_cron("0 23 * * *", None, 0))
+    clock.error_s = -2 * HOUR_S
+    await worker.advance()
+    clock.error_s = 0
+    await worker.advance()
+    assert await run_next(part) == -HOUR_S
+
+
+@on_cluster
+async def test_workers_whose_clocks_differ_do_not_keep_moving_the_job(part, clock):
+    fast, right = series(part, Interval(HOUR_S)), series(part, Interval(HOUR_S))
+    for worker in (fast, fast, right, right, fast):
+        clock.error_s = 600 if worker is fast else 0
+        await worker.advance()
+    assert await due_in_s(part) == pytest.approx(HOUR_S, abs=1)
+
+
 @on_cluster
 async def test_only_the_first_of_the_missed_periods_runs(part, start_worker):
     await series(part, Interval(1)).advance()
