@@ -1,25 +1,26 @@
 """Run empty jobs with `zkv worker` on three replicas, in turn with RQ's workers on one Redis server.
 
-A turn fills a queue and runs a worker in burst mode. It lasts from the start of the first job to the start of the last,
-so it does not include the start of the worker. Each side also runs beside a client that reads a key every 5 ms, and
-with jobs of which every tenth fails. No job is retried.
+A turn fills a queue and runs a worker. It lasts from the start of the first job to the start of the last, so it does
+not include the start of the worker. Each side also runs beside a client that reads a key every 5 ms, and with jobs of
+which every tenth fails. These jobs have one attempt.
 
-With `--failures`, it instead counts the processes and the CPU time that zkv needs if every tenth job fails, with and
-without the budget that postpones the replacement of processes. These results are not recorded.
+With `--failures`, it instead measures which share of its rate of good jobs `zkv worker` keeps if every tenth job fails
+in all its attempts. It does so with `--tries 1` and with the default, and for a quick and a slow import. Each turn
+counts the good jobs in the first seconds of a backlog. This takes about three minutes, and is not recorded.
 """
 
 from __future__ import annotations
 
-import resource
 import statistics
-import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from importlib.metadata import version
 from itertools import product
 from pathlib import Path
+from subprocess import Popen
 from typing import Final
 
 import click
@@ -34,13 +35,12 @@ from tests.support.processes import Children
 from zkv import Client, LocalCluster
 from zkv.launcher.ports import HOST
 
+Read = Callable[[str], object]
+
 TIMEOUT_S: Final = 120.0
 READ_EVERY_S: Final = 0.005
 MODULE: Final = """\
 import time
-
-with open("imports", "a") as file:
-    file.write(".")
 
 def stamp(value):
     if value == "fails":
@@ -50,46 +50,71 @@ def stamp(value):
             print(time.monotonic(), file=file)
 
 def plain(job):
-    stamp("fails" if job.value == "fails once" and job.tries == 1 else job.value)
+    stamp(job.value)
 
 async def awaiting(job):
     plain(job)
 """
-WITHOUT_BUDGET: Final = """\
-import runpy
-from zkv.worker.floods import ReplacementBudget
+COUNTING_MODULE: Final = """\
+import os
+import time
 
-ReplacementBudget.spend = lambda *_: None
-runpy.run_module("zkv", run_name="__main__")
+until_s = time.process_time() + {import_s} / 2
+while time.process_time() < until_s:
+    pass
+time.sleep({import_s} / 2)
+good = os.open("good", os.O_WRONLY | os.O_APPEND)
+
+def plain(job):
+    if job.value == "fails":
+        raise KeyError(job.value)
+    os.write(good, b".")
+
+async def awaiting(job):
+    plain(job)
 """
-FAILURES: Final = ("fails once", 5), ("fails", 5), ("fails", 1)
-"""The value of the failing jobs, and `--tries`."""
+SLOW_IMPORT_S: Final = 2
+"""The slow module computes for half of this time, and waits for the other half."""
+BACKLOG_PER_S: Final = {"plain": 2500, "awaiting --concurrency 100": 10_000}
+"""For each function, more jobs than a worker can run in a second."""
 
 
 def values_of(jobs: int, has_failures: bool) -> list[str]:
     return ["timed", *("fails" if has_failures and number % 10 == 0 else "" for number in range(jobs - 2)), "timed"]
 
 
-def jobs_per_s(children: Children, arguments: str, jobs: int, read: Callable[[str], object] | None) -> float:
-    """Run a worker until its queue is empty, and call `read` meanwhile."""
-    worker = children.start("worker", [sys.executable, "-m", *arguments.split(), "--burst"])
+def wait_for_worker(worker: Popen[bytes], condition: Callable[[], bool], read: Read | None = None) -> None:
+    """Wait until a condition holds, and call `read` meanwhile."""
     until_s = time.monotonic() + TIMEOUT_S
-    while read is not None and worker.poll() is None and time.monotonic() < until_s:
-        read("key")
+    while not condition():
+        if worker.poll() is not None or time.monotonic() > until_s:
+            raise click.ClickException("the worker has not run its jobs")
+        if read is not None:
+            read("key")
         time.sleep(READ_EVERY_S)
-    if status := worker.wait(TIMEOUT_S):
-        raise subprocess.CalledProcessError(status, arguments)
+
+
+@contextmanager
+def running(children: Children, arguments: str) -> Iterator[Popen[bytes]]:
+    worker = children.start("worker", [sys.executable, "-m", *arguments.split()])
+    yield worker
+    worker.terminate()
+    worker.wait(TIMEOUT_S)
+
+
+def jobs_per_s(children: Children, arguments: str, jobs: int, read: Read | None) -> float:
+    """Run a worker until its last job has started, and call `read` meanwhile."""
     times = children.directory / "times"
+    times.write_text("")
+    with running(children, arguments) as worker:
+        wait_for_worker(worker, lambda: times.read_text().count("\n") == 2, read)
     first_s, last_s = sorted(map(float, times.read_text().split()))
-    times.unlink()
     return (jobs - 1) / (last_s - first_s)
 
 
 def zkv_turn(children: Children, kv: Client, arguments: str, jobs: int, has_reader: bool, has_failures: bool) -> float:
-    if has_failures:  # each dead letter needs a new process
-        jobs = max(10, jobs // 5)
     values = values_of(jobs, has_failures)
-    kv.flush("")
+    kv.queue("jobs").clear()
     kv.queue("jobs").put_many(values)
     command = f"zkv worker empty_jobs:{arguments} --queue jobs --tries 1 --manager {kv.manager}"
     rate = jobs_per_s(children, command, jobs, kv.get if has_reader else None)
@@ -109,40 +134,54 @@ def rq_turn(children: Children, url: str, kind: str, jobs: int, has_reader: bool
         return jobs_per_s(children, command, jobs, link.get if has_reader else None)
 
 
-def cost_of_turn(children: Children, arguments: str) -> str:
-    """Run a worker until its queue is empty, and describe what it has used."""
-    imports = children.directory / "imports"
-    imports.write_text("")
-    before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    worker = children.start("worker", [sys.executable, "-m", *arguments.split(), "--burst"])
-    if status := worker.wait(5 * TIMEOUT_S):
-        raise subprocess.CalledProcessError(status, arguments)
-    after = resource.getrusage(resource.RUSAGE_CHILDREN)
-    cpu_s = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-    return f"{len(imports.read_text())} processes, {cpu_s:.1f} s of CPU time"
+def good_jobs_per_s(
+    children: Children, kv: Client, function: str, seconds: float, *, failing: str | None = None, import_s: float = 0
+) -> float:
+    """Return a worker's rate of good jobs. `failing` holds the worker's options if every tenth job fails."""
+    (children.directory / "counted_jobs.py").write_text(COUNTING_MODULE.format(import_s=import_s))
+    good = children.directory / "good"
+    good.write_text("")
+    ten_jobs = [""] * 9 + ["" if failing is None else "fails"]
+    kv.queue("jobs").clear()
+    kv.queue("jobs").put_many(ten_jobs * round(BACKLOG_PER_S[function] * seconds / 10))
+    command = f"zkv worker counted_jobs:{function} --queue jobs --manager {kv.manager} {failing or ''}"
+    with running(children, command) as worker:
+        wait_for_worker(worker, lambda: good.stat().st_size > 0)
+        began_s = time.monotonic()
+        before = good.stat().st_size
+        time.sleep(seconds)
+        rate = (good.stat().st_size - before) / (time.monotonic() - began_s)
+    if not kv.queue("jobs").counts()["ready"]:
+        raise click.ClickException("the backlog was too short for this machine: raise BACKLOG_PER_S")
+    return rate
 
 
-def count_cost_of_failures(children: Children, kv: Client, jobs: int) -> None:
-    (children.directory / "without_budget.py").write_text(WITHOUT_BUDGET)
-    for function, (value, tries) in product(("plain", "awaiting --concurrency 100"), FAILURES):
-        for program in ("zkv", "without_budget") if tries > 1 else ("zkv",):
-            kv.flush("")
-            kv.queue("jobs").put_many([value if number % 10 == 0 else "" for number in range(jobs)])
-            options = f"--queue jobs --tries {tries} --backoff 0 --manager {kv.manager}"
-            cost = cost_of_turn(children, f"{program} worker empty_jobs:{function} {options}")
-            click.echo(f"{jobs} jobs, {function}, every tenth {value}, {tries=}, {program}: {cost}")
+def compare_rates_with_failures(children: Children, kv: Client, seconds: float) -> None:
+    """Print the share for each case. The rate without failures is measured before and after the others."""
+    for function in BACKLOG_PER_S:
+        step(function)
+        turn = partial(good_jobs_per_s, children, kv, function, seconds)
+        before = turn()
+        cases = product(("--tries 1", ""), (0, SLOW_IMPORT_S))
+        rates = {(options, import_s): turn(failing=options, import_s=import_s) for options, import_s in cases}
+        after = turn()
+        click.echo(f"{function}, no failures: {before:.0f} and {after:.0f} good jobs per second")
+        for (options, import_s), rate in rates.items():
+            share = rate / statistics.mean((before, after))
+            case = f"{options or 'default tries'}, {'slow' if import_s else 'quick'} import"
+            click.echo(f"{function}, {case}: {rate:.0f} good jobs per second, a share of {share:.2f}")
 
 
 @experiment(__doc__)
 @click.option("--rounds", type=click.IntRange(min=1), default=3, show_default=True, help="Turns of each side.")
 @click.option("--jobs", type=click.IntRange(min=10), default=1000, show_default=True, help="Jobs in a turn.")
-@click.option("--failures", is_flag=True, help="Only count what failing jobs cost zkv.")
+@click.option("--failures", is_flag=True, help="Only measure what failing jobs cost the good ones.")
+@click.option("--seconds", type=click.FloatRange(min=1), default=10, show_default=True, help="A turn of --failures.")
 @announced(410)
-def main(rounds: int, jobs: int, failures: bool) -> None:
+def main(rounds: int, jobs: int, failures: bool, seconds: float) -> None:
     if failures:
-        with LocalCluster(nodes=1) as cluster, cluster.client() as kv, Children() as children:
-            (children.directory / "empty_jobs.py").write_text(MODULE)
-            count_cost_of_failures(children, kv, jobs)
+        with LocalCluster(nodes=3, replicas=3) as cluster, cluster.client() as kv, Children() as children:
+            compare_rates_with_failures(children, kv, seconds)
         return
     if missing := redis_servers.missing():
         raise click.ClickException(f"install {missing}")
