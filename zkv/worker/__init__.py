@@ -8,13 +8,14 @@ Invariants:
   extended, and the cause of a failure is recorded.
 - The supervisor completes a job only after a child has reported that the function has returned.
 - The death of a child counts against a job only if that job was alone in it. Other jobs run again, each alone.
-- A failure ends a job's last attempt only if the job has run alone in a *clean* child, which is one in which no job has
-  failed. This holds for exceptions, time limits and crashes, and the worker never compares errors. The last attempt is
-  that of `--tries`, which each take passes to the queue or group.
-- A last attempt starts in a clean child, unless it is one of several async jobs that share a child. Such a job runs
-  again alone if it fails after or beside another job.
-- A child in which a job has failed is replaced. That is postponed during a flood of failures, and while the child has
-  long async jobs. An earlier attempt may therefore be used up by another job's failure.
+- A failure ends a job's last attempt only in a *clean* child, which has just been started for jobs that run alone, and
+  has run no other job. This holds for exceptions, time limits and crashes, and the worker never compares errors. After
+  a failure in any other child, the job runs again. The last attempt is that of `--tries`, which each take passes to
+  the queue or group.
+- A job that waits for a clean child does not count towards the concurrency, so other jobs do not wait for it.
+- A child in which a job has raised an exception keeps working until its successor is ready, unless it fails every job.
+  An earlier attempt may therefore be used up by another job's failure.
+- A child gets jobs only after it has reached the manager.
 - A job that gets no child uses no attempt. Neither does one that fails in a child whose zkv has been replaced since its
   start; it runs again in a new child. A child of another release either works or does not start (see `messages`).
 - No child outlives the supervisor.
@@ -26,8 +27,8 @@ periodic     adds a job for each of these times
 namespaces   warns if the jobs are in another namespace
 slots        divides the concurrency among the queues
 pool         chooses the child for a job, and replaces children
-members      what has happened in a child
-floods       limits the time spent on replacing children after failures
+members      what has happened in a child, and whether a failure counts
+waiting_room limits the jobs that wait for a clean child
 starting     starts a child, with retries
 process      one child, as the supervisor sees it
 messages     what the supervisor and a child send each other

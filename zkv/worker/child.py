@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 import faulthandler
 import inspect
+import logging
 import os
 import socket
 import sys
+import time
 import warnings
 from collections.abc import Awaitable
 from concurrent.futures import ThreadPoolExecutor
@@ -21,7 +23,8 @@ from typing import Final
 
 from zkv._release import FOR_CLIENTS, import_now
 from zkv.client import AsyncClient, Client
-from zkv.errors import Unavailable, UsageError
+from zkv.errors import TimedOut, Unavailable, UsageError, ZkvError
+from zkv.runtime.clock import now_s
 from zkv.worker.calls import Call, exit_with
 from zkv.worker.failures import stack_of_coroutine
 from zkv.worker.loading import Function, adopt_as_script, is_async, load, load_function, wraps_async
@@ -34,6 +37,9 @@ LIMIT_PARTS: Final = 10
 """An async job's time limit is waited for in parts, so that a neighbour that blocks the loop costs it only one part."""
 SPARE_THREADS: Final = 32
 """The threads beyond one for each async job. asyncio's own executor has at most this many."""
+OUTAGE_S: Final = 60.0
+"""How long a child waits for the manager. The supervisor then starts another."""
+RETRY_S: Final = 0.5
 
 
 def serve_plain(channel: socket.socket, function: Function, kv: Client, options: WorkerOptions) -> None:
@@ -121,6 +127,26 @@ def _check_result(result: object) -> None:
         raise UsageError("the function has returned a generator, whose code has not run: remove its `yield`")
 
 
+def _wait_for_manager() -> None:
+    """Return when a new client can connect, because the jobs' own clients would fail until then. Raises Unavailable."""
+    until_s = now_s() + OUTAGE_S
+    has_warned = False
+    while True:
+        try:
+            with Client() as probe:
+                probe.locate("zkv:worker")
+            return
+        except (Unavailable, TimedOut) as error:
+            if now_s() >= until_s:
+                raise Unavailable(f"a new process cannot connect: {error}") from None
+            if not has_warned:
+                logging.getLogger("zkv.worker").warning("a new process is waiting for the cluster: %s", error)
+                has_warned = True
+        except ZkvError:  # the supervisor meets the same error, and reports it
+            return
+        time.sleep(RETRY_S)
+
+
 def main(channel_fd: int, stack_fd: int, protocol: int) -> None:
     """Serve the supervisor until it closes the socket."""
     if protocol != PROTOCOL:
@@ -142,6 +168,7 @@ def main(channel_fd: int, stack_fd: int, protocol: int) -> None:
             client_class = AsyncClient if wraps_async(function) else Client
             codec = load(options.codec) if options.codec else options.codec
             kv = client_class(codec=codec)
+        _wait_for_manager()
     except (UsageError, Unavailable) as error:
         channel.sendall(encode(error))
         return

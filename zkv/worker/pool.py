@@ -1,8 +1,13 @@
-"""Choose the child that runs a job, and replace children in which a job has failed.
+"""Choose the child that runs a job, and start children while the others keep working.
 
-Each job of a plain function has a child to itself, and the jobs of an async function share one. A child exits before
-its successor starts, because the module may listen on a port. Only if long jobs keep a shared child from exiting, or
-from running a job alone, do further children start beside it.
+Each job of a plain function has a *regular* child to itself, and the jobs of an async function share one. A job that
+must run alone gets a *spare* child. There are three reasons to start a child:
+
+- A regular child has ended or is retired. Its successor starts at once.
+- A job has failed in a regular child. That child keeps working until its successor is ready.
+- A job waits for a spare child.
+
+The last two start one child at a time and then pause, because imports take CPU time from the jobs.
 """
 
 from __future__ import annotations
@@ -10,30 +15,27 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
-from zkv.errors import UsageError
-from zkv.runtime.clock import now_s
-from zkv.worker.floods import ReplacementBudget
-from zkv.worker.members import DRAIN_S, Member
+from zkv.errors import Unavailable, UsageError
+from zkv.worker.members import Member
 from zkv.worker.options import WorkerOptions
 from zkv.worker.process import Child
 from zkv.worker.starting import IMPORT_S, RESTART_S, START_ERRORS, start_child, start_once
 
 MAX_PROCESSES: Final = 256
-MAX_SHARED_PROCESSES: Final = 5
-"""The child of an async function, and those that start beside it. Beyond this, jobs wait for the long ones to end."""
-CHECK_S: Final = 0.1
-BESIDE_RETRY_S: Final = 30.0
-"""The time between attempts to start a child beside a shared one."""
+MAX_SHARED_PROCESSES: Final = 4
+"""The limit of an async function's regular children, of which long jobs may keep several alive, and of its spares."""
+PAUSE_FACTOR: Final = 9
+"""A pause lasts this many times as long as the imports before it."""
+BROKEN_STREAK: Final = 32
+"""A child is retired without waiting for its successor when this many jobs have failed in a row."""
+DRAIN_S: Final = 2.0
+"""How long the jobs first wait for a child to exit if no other child can start beside it."""
 
 log: Final = logging.getLogger("zkv.worker")
-
-
-class NoRoom(Exception):
-    """A job cannot run alone for now, because the shared child has long jobs, and no other can start beside it."""
 
 
 class Pool:
@@ -44,17 +46,22 @@ class Pool:
         self._url = url
         self._on_error = on_error
         self.is_shared = False
-        """Whether a child runs several jobs at once."""
+        """Whether a regular child runs several jobs at once."""
+        self.has_no_backlog = asyncio.Event()
+        """The supervisor sets this while no queue has a ready job. Spare children then start without a pause."""
         self._size = options.concurrency
+        """The number of regular children."""
         self._members: list[Member] = []
-        self._keepers: set[asyncio.Task[None]] = set()
-        """Each of these tasks has a member, or is starting one."""
+        self._coming = 0
+        """The number of regular children that are starting."""
+        self._running_jobs = 0
+        self._streak_factor = 1
+        self._tasks: set[asyncio.Task[None]] = set()
         self._error: BaseException | None = None
-        self._is_blocked = False
-        """Whether a child has just failed to start beside a shared one."""
-        self._budget = ReplacementBudget()
-        self._next_review: asyncio.TimerHandle | None = None
+        self._is_closed = False
         self._changed = asyncio.Event()
+        self._has_failure = asyncio.Event()
+        self._starting = asyncio.Lock()
         self._turns = {alone: asyncio.Lock() for alone in (False, True)}
         self._waiting = Counter({False: 0, True: 0})
         """The number of jobs that wait for a member, by whether they must run alone."""
@@ -63,8 +70,9 @@ class Pool:
         """Start the children. The first shows whether the function can be imported, and whether it is async."""
 
         async def start_member(*, is_first: bool = False) -> None:
-            self._add(await start_child(self._options, self._url, is_first=is_first))
+            self._add(await start_child(self._options, self._url, is_first=is_first), is_spare=False)
 
+        self._coming = self._size
         await start_member(is_first=True)
         if self._members[0].child.is_async and self._size > 1:
             self.is_shared = True
@@ -79,143 +87,201 @@ class Pool:
                     self._size,
                 )
                 raise result
-        self._keepers = {asyncio.create_task(self._keep(member)) for member in self._members}
+        self._coming = 0
+        self._spawn(self._replace_failed_members())
+        self._spawn(self._start_spares())
+        self._review()
 
     async def close(self) -> None:
         """End all children."""
-        for keeper in self._keepers:
-            keeper.cancel()
+        self._is_closed = True
+        for task in self._tasks:
+            task.cancel()
         for member in self._members:
-            member.close()
-        await asyncio.gather(*self._keepers, *(member.child.ended for member in self._members), return_exceptions=True)
+            member.child.close()
+        await asyncio.gather(*self._tasks, *(member.child.ended for member in self._members), return_exceptions=True)
 
     # --- choosing a member --------------------------------------------------------------------------------------------
 
-    async def acquire(self, *, alone: bool, must_wait: bool) -> Member:
-        """Return a member for one job, which must start at once. With `alone`, it is idle and has had no failure.
-
-        Raises NoRoom, unless the job `must_wait`.
-        """
+    async def acquire(self, *, alone: bool) -> Member:
+        """Return a member for one job, which must start at once. With `alone`, it is a spare one."""
         member = None if self._waiting[alone] else self._choose(alone=alone)
-        return member or await self._wait_for_member(alone=alone, must_wait=must_wait)
+        if member is None:
+            member = await self._wait_for_member(alone=alone)
+        self._running_jobs += 1
+        return member
 
     def release(self, member: Member) -> None:
         """Take a member back after a job."""
-        if member.streak and now_s() >= self._budget.next_s:
-            member.drain()
-        if member.failures or member.is_retired or len(self._members) > self._size:
+        self._running_jobs -= 1
+        if member.has_failed:
+            self._has_failure.set()
+        self._check_streak(member)
+        has_extra_members = len(self._members) > self._size
+        if member.is_spare or not member.is_open or has_extra_members or self._waiting[False]:
             self._review()
-        self._changed.set()
 
-    def retire(self, member: Member) -> None:
-        """Give a member no more jobs."""
-        member.is_retired = True
-        self._review()
+    def _check_streak(self, member: Member) -> None:
+        """Retire a member that seems to fail every job. The limit doubles as long as its successors do the same."""
+        limit = BROKEN_STREAK * self._streak_factor
+        if self.is_shared:  # of the jobs that start together, those that fail may all end first
+            limit += self._options.concurrency
+        if member.streak == 0:
+            self._streak_factor = 1
+        elif member.streak >= limit and not member.is_retired:
+            member.is_retired = True
+            self._streak_factor *= 2
 
-    async def _wait_for_member(self, *, alone: bool, must_wait: bool) -> Member:
-        began_s = now_s()
+    async def _wait_for_member(self, *, alone: bool) -> Member:
         self._waiting[alone] += 1
         try:
             async with self._turns[alone]:
+                self._changed.set()
                 while (member := self._choose(alone=alone)) is None:
                     if self._error is not None:
                         raise self._error
-                    self._make_room(now_s() - began_s, alone=alone)
-                    if self._is_blocked and not must_wait and all(other.stays_busy for other in self._members):
-                        raise NoRoom
-                    self._changed.clear()
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(CHECK_S):
-                            await self._changed.wait()
+                    await self._next_change()
                 return member
         finally:
             self._waiting[alone] -= 1
 
     def _choose(self, *, alone: bool) -> Member | None:
-        is_idle_reserved = self._waiting[True] and not any(member.is_exclusive for member in self._members)
+        if self._running_jobs >= self._options.concurrency:
+            return None
+        may_share = self.is_shared and not alone
+        failed = None
         for member in self._members:
-            if member.running_jobs:
-                fits = self.is_shared and not alone and not member.is_draining
-            else:
-                fits = not member.failures if alone else not is_idle_reserved
-            if fits and member.is_open:
+            if member.is_spare != alone or (member.running_jobs and not may_share) or not member.is_open:
+                continue
+            if not member.has_failed:
                 return member
-        return None
+            failed = member
+        return failed
 
-    def _make_room(self, waited_s: float, *, alone: bool) -> None:
-        """Work towards a member for a job that none can take."""
-        if alone:
-            for member in self._members:
-                member.drain()
-                if self._is_blocked:
-                    member.insist()
-            self._review()
-        occupied = sum(member.running_jobs > 0 and (alone or not member.is_open) for member in self._members)
-        if self.is_shared and waited_s >= DRAIN_S and occupied == len(self._keepers) < MAX_SHARED_PROCESSES:
-            self._keepers.add(asyncio.create_task(self._keep(None)))
-
-    # --- replacing members --------------------------------------------------------------------------------------------
+    # --- deciding which members start and end -------------------------------------------------------------------------
 
     def _review(self) -> None:
-        """Close the idle members that must be replaced or are surplus, and wake the waiting jobs."""
-        wait_s = 0 if self._waiting[True] else self._budget.next_s - now_s()
-        for member in reversed(self._members):
-            if member.running_jobs or not member.child.accepts_jobs:
-                continue
-            may_replace = member.failures > 0 and wait_s <= 0
-            if member.is_retired or may_replace or self._has_surplus():
-                member.close()
-            elif member.failures:
-                if self._next_review is not None:
-                    self._next_review.cancel()
-                self._next_review = asyncio.get_running_loop().call_later(max(wait_s, CHECK_S), self._review)
+        """Close the members that have no further use, fill the vacancies, and wake whoever waits for a change."""
+        if self._is_closed:
+            return
+        for member in self._members:
+            is_unwanted = member.is_spare and not self._waiting[True]
+            if not member.running_jobs and (is_unwanted or not member.is_open):
+                member.child.close()
+        for _ in range(self._vacancies()):
+            self._coming += 1
+            self._spawn(self._start_regular())
         self._changed.set()
 
-    def _has_surplus(self) -> bool:
-        return self.is_shared and not self._waiting.total() and sum(member.is_open for member in self._members) > 1
+    def _vacancies(self) -> int:
+        regulars = self._regulars()
+        if self.is_shared and len(regulars) < MAX_SHARED_PROCESSES:  # new jobs need not wait for the long ones
+            regulars = [member for member in regulars if not (member.is_retired and member.running_jobs)]
+        return self._size - len(regulars) - self._coming
 
-    def _add(self, child: Child) -> Member:
-        member = Member(child, self._options)
-        self._members.append(member)
+    def _regulars(self) -> list[Member]:
+        return [member for member in self._members if not member.is_spare]
+
+    async def _replace_failed_members(self) -> None:
+        """Replace the regular members in which a job has failed, because it may have left a connection unusable."""
+        while True:
+            await self._has_failure.wait()
+            self._has_failure.clear()
+            imports_s = 0.0
+            for member in self._regulars():
+                if self.is_shared:  # leave room for the successor of a member that is retired
+                    await self._until(lambda: len(self._regulars()) < MAX_SHARED_PROCESSES - 1)
+                if member.has_failed and member.is_open:
+                    self._coming += 1
+                    imports_s += await self._start_regular(replaced=member)
+            await asyncio.sleep(PAUSE_FACTOR * imports_s)
+
+    async def _start_spares(self) -> None:
+        while True:
+            await self._until(self._needs_spare)
+            child = await self._start_child()
+            self._add(child, is_spare=True)
+            self._review()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(PAUSE_FACTOR * child.import_s):
+                    await self.has_no_backlog.wait()
+
+    def _needs_spare(self) -> bool:
+        spares = [member for member in self._members if member.is_spare and member.child.accepts_jobs]
+        limit = MAX_SHARED_PROCESSES if self.is_shared else self._size
+        return self._waiting[True] > 0 and len(spares) < limit and all(member.running_jobs for member in spares)
+
+    # --- starting members ---------------------------------------------------------------------------------------------
+
+    async def _start_regular(self, replaced: Member | None = None) -> float:
+        """Start a member that `_coming` already counts, and return the seconds that its import has taken."""
+        child = await self._start_child()
+        self._coming -= 1
+        self._add(child, is_spare=False)
+        if replaced is not None:
+            replaced.is_retired = True
         self._review()
-        return member
+        return child.import_s
 
-    async def _keep(self, member: Member | None) -> None:
-        """Replace a member whenever it ends, for as long as the pool needs it. None starts a further member."""
-        try:
-            member = member or await self._start_member()
-            while True:
-                if member is not None:
-                    await asyncio.shield(member.child.ended)
-                    self._members.remove(member)
-                if len(self._keepers) - sum(other.is_retired for other in self._members) > self._size:
-                    return
-                member = await self._replace(member)
-        except START_ERRORS as error:
-            self._error = error
-            self._on_error(error)
-        finally:
-            self._keepers.discard(asyncio.current_task())
+    async def _start_child(self) -> Child:
+        """Return a new child. If it cannot start beside a single regular one, as with a port, let the others exit."""
+        if self._size > 1:
+            return await start_child(self._options, self._url, patience_s=IMPORT_S)
+        async with self._starting:
+            drain_s = DRAIN_S
+            while self._members:
+                try:
+                    return await start_once(self._options, self._url)
+                except Unavailable as error:
+                    log.warning("%s; trying again", error)
+                    await asyncio.sleep(DRAIN_S)
+                except START_ERRORS as error:
+                    log.warning("the running process must exit first, because a second one has not started: %s", error)
+                    await self._drain(drain_s)
+                    drain_s *= 2
+            return await start_child(self._options, self._url, patience_s=IMPORT_S)
 
-    async def _replace(self, former: Member | None) -> Member | None:
-        exit_s = now_s() - former.drained_s if former and former.failures and former.child.was_closed else None
-        if former and not former.started_jobs:
+    async def _drain(self, limit_s: float) -> None:
+        """Let all members exit. Those whose jobs outlast the limit continue to work, for a longer time."""
+        for is_draining, wait_s in ((True, limit_s), (False, PAUSE_FACTOR * limit_s)):
+            for member in self._members:
+                member.is_draining = is_draining
+            self._review()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    await self._until(lambda: not self._members)
+
+    def _add(self, child: Child, *, is_spare: bool) -> None:
+        member = Member(child, self._options, is_spare=is_spare)
+        self._members.append(member)
+        self._spawn(self._remove_when_ended(member))
+
+    async def _remove_when_ended(self, member: Member) -> None:
+        await asyncio.shield(member.child.ended)
+        if not (member.started_jobs or member.child.was_closed):  # its successors may die at once too
             await asyncio.sleep(RESTART_S)
-        member = await self._start_member()
-        if member and exit_s is not None:
-            self._budget.spend(exit_s + member.child.import_s, self._size, now_s())
-        return member
+        self._members.remove(member)
+        self._review()
 
-    async def _start_member(self) -> Member | None:
-        """Return a new member. If it cannot start beside the shared ones, wait for one of them, and return None."""
-        if not (self.is_shared and self._members):
-            return self._add(await start_child(self._options, self._url, patience_s=IMPORT_S))
-        others = [member.child.ended for member in self._members]
-        try:
-            return self._add(await start_once(self._options, self._url))
-        except START_ERRORS as error:
-            log.warning("some jobs must wait for the running ones, because a second process has not started: %s", error)
-        self._is_blocked = True
-        await asyncio.wait(others, timeout=BESIDE_RETRY_S, return_when=asyncio.FIRST_COMPLETED)
-        self._is_blocked = False
-        return None
+    # --- tasks --------------------------------------------------------------------------------------------------------
+
+    def _spawn(self, work: Coroutine[Any, Any, Any]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_end)
+
+    def _on_task_end(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.remove(task)
+        error = None if task.cancelled() else task.exception()
+        if error is not None:
+            self._error = error
+            self._changed.set()
+            self._on_error(error)
+
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            await self._next_change()
+
+    async def _next_change(self) -> None:
+        self._changed.clear()
+        await self._changed.wait()

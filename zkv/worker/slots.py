@@ -18,12 +18,16 @@ class Slots:
     async def reserve(self) -> int:
         """Wait for free slots, reserve up to one queue's share of them, and return their number."""
         async with self._turn:
-            while not self.free:
+            while self.free <= 0:
                 self._released.clear()
                 await self._released.wait()
             count = min(self.free, self._share)
             self.free -= count
             return count
+
+    def borrow(self) -> None:
+        """Occupy a slot for a job that already has a child, even if none is free. The next take then waits longer."""
+        self.free -= 1
 
     def release(self, count: int) -> None:
         """Give slots back."""

@@ -25,15 +25,16 @@ from zkv.runtime.clock import now_s
 from zkv.runtime.signals import hangup_means_exit
 from zkv.worker.failures import CRASHED
 from zkv.worker.logs import log_with_traceback
-from zkv.worker.members import Member
+from zkv.worker.members import Doubt, Member
 from zkv.worker.messages import Finished
 from zkv.worker.namespaces import NamespaceCheck, describe_namespace
 from zkv.worker.options import WorkerOptions
 from zkv.worker.periodic import Series
-from zkv.worker.pool import NoRoom, Pool
+from zkv.worker.pool import Pool
 from zkv.worker.schedules import Schedule
 from zkv.worker.slots import Slots
 from zkv.worker.starting import START_ERRORS
+from zkv.worker.waiting_room import NoRoom, WaitingRoom
 
 RETRY_S: Final = 0.5
 BURST_CHECK_S: Final = 0.1
@@ -41,8 +42,6 @@ SAME_SIGNAL_S: Final = 0.1
 """Signals this close together count as one. A wrapper may forward a signal that its whole group has received."""
 GIVE_BACK_S: Final = 5.0
 """How long the worker tries to give jobs back after the second signal."""
-NO_ROOM_S: Final = 15.0
-"""The delay of a job that is released because it cannot run again alone."""
 _TEMPORARY: Final = Unavailable, TimedOut, OutOfMemory
 
 T = TypeVar("T")
@@ -57,6 +56,8 @@ class Supervisor:
         self._locate = locate
         self._schedule = schedule
         self._slots = Slots(options.concurrency, len(options.sources))
+        self._waiting_room = WaitingRoom(options.concurrency)
+        self._empty_sources: set[JobSource] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._holders: set[asyncio.Task[None]] = set()
         """The tasks that hold a job."""
@@ -186,11 +187,21 @@ class Supervisor:
         while True:
             try:
                 if not await self._take_ready(source):
-                    await wait_until_ready(queue)
+                    await self._wait_for_jobs(source)
             except _TEMPORARY as error:
                 log.warning("cannot take a job from the %s: %s", source, error)
                 await asyncio.sleep(RETRY_S)
                 await _through_outage(source, queue.counts)
+
+    async def _wait_for_jobs(self, source: JobSource) -> None:
+        self._empty_sources.add(source)
+        if len(self._empty_sources) == len(self._queues):
+            self._pool.has_no_backlog.set()
+        try:
+            await wait_until_ready(self._queues[source])
+        finally:
+            self._empty_sources.remove(source)
+            self._pool.has_no_backlog.clear()
 
     async def _take_ready(self, source: JobSource) -> bool:
         reserved = await self._slots.reserve()
@@ -212,8 +223,9 @@ class Supervisor:
             with ExitStack() as slot:
                 slot.callback(self._slots.release, 1)
                 async with job:
-                    finished = await self._run_in_child(source, job)
-                    slot.close()  # the next take need not wait until this outcome is stored
+                    outcome = None if self._starts_alone(source, job) else await self._run_in_regular_child(job)
+                    slot.close()  # the next take waits neither for a spare child nor until this outcome is stored
+                    finished = outcome if isinstance(outcome, Finished) else await self._run_alone(source, job, outcome)
                     finished.claim.apply_to(job)
                     failure = error_of(finished.cause)
                     if failure:
@@ -222,51 +234,61 @@ class Supervisor:
                         retry_in_s = 0.0 if self._options.is_last_attempt(job) else backoff_s
                     else:
                         log.debug("job %s of the %s has succeeded", job.id, source)
-        except NoRoom:
-            log.warning("job %s of the %s cannot run alone now, and runs again later", job.id, source)
-            retry_in_s = NO_ROOM_S
+        except NoRoom as error:
+            log.debug("job %s of the %s waits in the queue for %.1f s", job.id, source, error.delay_s)
+            retry_in_s = error.delay_s
         except (LockLost, *_TEMPORARY) as error:
             log.warning("cannot record the outcome of job %s of the %s: %s", job.id, source, error)
         self._busy_until_s = max(self._busy_until_s, now_s() + retry_in_s)
 
-    async def _run_in_child(self, source: JobSource, job: Job) -> Finished:
-        """Run a job until it has an outcome that may be recorded."""
-        alone = self._starts_alone(job)
-        first = await self._member_for(source, job, alone=alone)
-        try:
-            finished, is_doubtful = await first.run(job, alone=alone)
-        finally:
-            self._pool.release(first)
-        if finished is not None and not is_doubtful:
-            return finished
-        return await self._run_again(source, job, first, has_failed=finished is not None)
-
-    def _starts_alone(self, job: Job) -> bool:
-        """Return whether an attempt needs a clean child to itself from its start."""
-        if job.error is not None and job.error.type == CRASHED:
+    def _starts_alone(self, source: JobSource, job: Job) -> bool:
+        """Return whether a job gets a spare child without first running in a regular one."""
+        if self._waiting_room.was_postponed(source, job):
             return True
-        # Async jobs would lose their concurrency, with `--tries 1` all of them.
-        return self._options.is_last_attempt(job) and not self._pool.is_shared
+        if self._pool.is_shared:  # there are too few spare children for the last attempts of async jobs
+            return job.error is not None and job.error.type == CRASHED
+        # With `--tries 1`, every good job would otherwise wait for a spare child.
+        return self._options.is_last_attempt(job) and job.tries > 1
 
-    async def _run_again(self, source: JobSource, job: Job, first: Member, *, has_failed: bool) -> Finished:
-        """Run a job alone whose failure in the member `first` is doubtful, or whose outcome was lost with it."""
-        reason = "its process may have caused its failure" if has_failed else "a process with several jobs has ended"
-        while True:
-            with suppress(*_TEMPORARY):
-                if not await self._queues[source].extend(job):
-                    raise LockLost(f"{reason}, and it was already completed or taken by another worker")
-            member = await self._member_for(source, job, alone=True, must_wait=not has_failed)
-            try:
-                log.warning("job %s of the %s runs again alone: %s", job.id, source, reason)
-                finished, is_doubtful = await member.run(job, alone=True)
-                if finished is not None and not finished.cause:  # so the first member is broken
-                    self._pool.retire(first)
-            finally:
-                self._pool.release(member)
-            if finished is not None and not is_doubtful:
-                return finished
+    async def _run_in_regular_child(self, job: Job) -> Finished | Doubt:
+        member = await self._member_for(job, alone=False)
+        try:
+            return await member.run(job)
+        finally:
+            self._pool.release(member)
 
-    async def _member_for(self, source: JobSource, job: Job, *, alone: bool, must_wait: bool = True) -> Member:
+    async def _run_alone(self, source: JobSource, job: Job, doubt: Doubt | None) -> Finished:
+        """Run a job in spare children until its outcome may be recorded. Raises NoRoom after giving the job back."""
+        if doubt is not None:
+            log.warning("job %s of the %s runs again alone: %s", job.id, source, doubt.reason)
+        try:
+            with self._waiting_room.seat(source, job):
+                while True:
+                    if doubt is not None:
+                        await self._check_claim(source, job, doubt)
+                    outcome = await self._run_in_spare_child(job)
+                    if isinstance(outcome, Finished):
+                        return outcome
+                    doubt = outcome
+        except NoRoom as error:
+            await give_back(job, error.delay_s)
+            raise
+
+    async def _check_claim(self, source: JobSource, job: Job, doubt: Doubt) -> None:
+        with suppress(*_TEMPORARY):
+            if not await self._queues[source].extend(job):
+                raise LockLost(f"{doubt.reason}, and it was already completed or taken by another worker")
+
+    async def _run_in_spare_child(self, job: Job) -> Finished | Doubt:
+        member = await self._member_for(job, alone=True)
+        self._slots.borrow()
+        try:
+            return await member.run(job)
+        finally:
+            self._pool.release(member)
+            self._slots.release(1)
+
+    async def _member_for(self, job: Job, *, alone: bool) -> Member:
         """Like `Pool.acquire`. A job that gets no member is given back, which counts as neither attempt nor stop."""
         task = asyncio.current_task()
         assert task is not None
@@ -275,10 +297,10 @@ class Supervisor:
             if self._is_stopping:
                 task.cancel()
                 await asyncio.sleep(0)
-            return await self._pool.acquire(alone=alone, must_wait=must_wait)
-        except (*START_ERRORS, NoRoom, asyncio.CancelledError) as error:
+            return await self._pool.acquire(alone=alone)
+        except (*START_ERRORS, asyncio.CancelledError):
             self._waiting.remove(task)  # a stop must not interrupt the release
-            await give_back(job, NO_ROOM_S if isinstance(error, NoRoom) else 0)
+            await give_back(job, 0)
             raise
         finally:
             self._waiting.discard(task)

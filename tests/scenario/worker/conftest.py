@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
@@ -12,6 +13,7 @@ from tests.simulator.hosts.substitutes import MANAGER_ADDRESS
 from zkv.client.recipes.queues.job import JobSource
 from zkv.runtime.logs.options import LogOptions
 from zkv.worker import pool, starting, supervisor
+from zkv.worker.loading import ImportFailed
 from zkv.worker.messages import Finished, Loaded, encode, receive
 from zkv.worker.options import WorkerOptions
 from zkv.worker.process import Child
@@ -48,8 +50,11 @@ class SimulatedChild(Child):
     async def _run_process(self, stack_fd):
         streams = asyncio.gather(self._read(self._replies), self._receive_jobs())
         errors = self._worker.import_errors
+        if self._worker.has_port and self._worker.alive:
+            errors = [ImportFailed("Address already in use")]
         self._worker.alive.add(self)
-        await asyncio.sleep(self._worker.import_s)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._must_end.wait(), self._worker.import_s)
         self.send(errors.pop() if errors else Loaded(self._worker.is_async))
         await self._must_end.wait()
         await asyncio.sleep(self._worker.exit_s)
@@ -85,6 +90,8 @@ class Worker:
         self.import_errors = []
         """The errors with which the next children fail to start."""
         self.alive = set()
+        self.has_port = False
+        """Whether a child fails to start while another is alive."""
         self.import_s = 0.0
         self.exit_s = 0.0
         """How long a killed child takes to end."""

@@ -158,23 +158,23 @@ async def test_job_that_has_crashed_shares_no_child_in_its_next_attempt(part, st
 @on_cluster
 async def test_overdue_job_fails_although_its_function_returns(part, start_worker):
     await put(part, "a")
-    worker = start_worker(part, is_async=True, tries=1)
+    worker = start_worker(part, is_async=True, backoff_s=600)
     call = await worker.next_call()
     call.child.send(Overdue(call.number, time_limit_cause(1, [])))
     call.finish()
     await worker.stop()
-    assert await status(part, "a") == ("dead", 1, TIMED_OUT)
+    assert await status(part, "a") == ("delayed", 1, TIMED_OUT)
 
 
 @on_cluster
 async def test_failure_is_recorded_after_an_outage_that_loses_the_first_request(part, start_worker):
     await put(part, "a")
-    worker = start_worker(part, tries=1)
+    worker = start_worker(part, backoff_s=600)
     call = await worker.next_call()
     part.block(part.hosts[0], "requests", 1.5 * part.timeout_s, drops=True)
     call.finish(FAILURE)
     await worker.stop()
-    assert await status(part, "a") == ("dead", 1, "KeyError")
+    assert await status(part, "a") == ("delayed", 1, "KeyError")
 
 
 @on_cluster

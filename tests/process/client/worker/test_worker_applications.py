@@ -44,6 +44,20 @@ def test_job_that_breaks_a_connection_fails_alone_although_the_module_has_a_port
     assert errors == {"breaks": "KeyError", "crashes": "ProcessDied"}
 
 
+@pytest.mark.parametrize(("kind", "options"), [("def", ""), ("async def", "--concurrency 4")])
+def test_no_job_becomes_a_dead_letter_after_one_has_closed_a_connection_and_returned(kind, options, run):
+    module = f"""
+        import sqlite3
+        database = sqlite3.connect(":memory:")
+
+        {kind} run(job):
+            database.execute("select 1")
+            if job.value == "closes":
+                database.close()
+    """
+    assert run(module, ["closes", 1, 2, "closes", 3], options)[0] == {}
+
+
 @pytest.mark.parametrize(
     ("hang", "function"),
     [
@@ -65,7 +79,7 @@ def test_time_limit_ends_the_blocks_of_a_job_that_retries_after_errors(hang, fun
                     with contextlib.suppress(Exception):
                         {hang}
             finally:
-                os.mkdir("cleaned")
+                os.makedirs("cleaned", exist_ok=True)
 
         run = {function}
     """
@@ -83,8 +97,8 @@ def test_handler_of_the_application_gets_the_exception_and_is_flushed(kind, run,
         {kind} run(job):
             raise KeyError("price")
     """
-    _, log = run(module, [1])
-    assert [text.count('raise KeyError("price")') for text in (log, (tmp_path / "app.log").read_text())] == [1, 1]
+    _, log = run(module, [1], "--tries 2 --backoff 0")
+    assert [text.count('raise KeyError("price")') for text in (log, (tmp_path / "app.log").read_text())] == [2, 2]
 
 
 def test_exception_hook_of_an_error_tracker_gets_the_exception(run, tmp_path):

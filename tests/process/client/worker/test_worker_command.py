@@ -217,4 +217,4 @@ def test_worker_gives_its_job_back_and_exits_if_the_module_has_vanished(kv, work
     (tmp_path / "jobs.py").unlink()
     kv.queue("q").put_many(["os._exit", "next"])
     worker.finish(2)
-    assert kv.queue("q").counts() == EMPTY | {"ready": 1, "dead": 1}
+    assert kv.queue("q").counts() == EMPTY | {"ready": 2}
