@@ -13,6 +13,7 @@ from collections.abc import Generator, Sequence
 from contextlib import suppress
 from typing import Any, Final, Self, overload
 
+from zkv.client.arguments import plain_number
 from zkv.client.generics import Generic
 from zkv.client.plans import Awaiting, Blocking, FullClient, Pause, Protected, Step, operation
 from zkv.client.recipes.background import RETRY_S
@@ -47,6 +48,7 @@ class WorkerOperations(ABC, Generic[V]):
         tries: int | None,
         backoff_s: Duration,
     ) -> None:
+        tries = plain_number(tries)
         if tries is not None and (type(tries) is not int or tries < 1):
             raise UsageError(f"tries must be a positive integer, or None for no limit, not {tries!r}")
         self._client = client
@@ -140,6 +142,7 @@ class WorkerOperations(ABC, Generic[V]):
 
     def _take_steps(self, most: int, timeout_s: Duration | None) -> Generator[Step, Any, list[Job]]:
         """Take up to `most` jobs. Once the worker has reached the cluster, retry through outages."""
+        most = plain_number(most)
         if type(most) is not int or most < 1:
             raise UsageError(f"most must be a positive integer, not {most!r}")
         most = min(most, MAX_COUNT)
