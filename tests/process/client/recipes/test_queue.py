@@ -132,6 +132,10 @@ def test_first_job_needs_no_scan_of_the_backlog(shared, kv):
     assert "scan" not in {report.op for report in reports}
 
 
+def test_backoff_is_one_second_by_default(kv):
+    assert [kv.queue("jobs")._backoff_after(tries) for tries in (1, 2)] == [1000, 2000]
+
+
 def test_backoff_doubles_up_to_its_limit_and_survives_pickling(kv):
     jobs = kv.queue("jobs", backoff_s=LONG_S)
     copy = pickle.loads(pickle.dumps(jobs))

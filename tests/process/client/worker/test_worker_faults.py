@@ -26,6 +26,21 @@ def test_worker_starts_continues_and_stops_during_outages(start, port, tmp_path)
     worker.finish()
 
 
+def test_new_process_gets_no_job_until_the_manager_is_back(start):
+    with LocalCluster(1, 1, shards=4, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+        jobs = kv.queue("q")
+        worker = start(cluster.manager, "jobs:plain --queue q --tries 1 --timeout 3")
+        jobs.put("first")
+        eventually(lambda: len(kv.deque("ran")) == 1, "the job's client has connected")
+        cluster.kill("manager")
+        jobs.put("raise", id="bad")
+        worker.wait_for_line("a new process is waiting")
+        jobs.put_many(range(5))
+        eventually(lambda: len(kv.deque("ran")) == 6, "the old process has run the good jobs")
+        cluster.restart_manager()
+        assert [job.id for job in eventually(jobs.dead, "the bad job has run in a new process")] == ["bad"]
+
+
 def test_worker_continues_after_changes_of_the_number_of_shards(start, port, tmp_path):
     worker = start(f"127.0.0.1:{port}", "jobs:mark --queue q --queue other")
     for shards in (2, 16, 1):
