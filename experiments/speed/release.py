@@ -22,7 +22,8 @@ import subprocess
 import sys
 import tempfile
 from collections import defaultdict
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -62,6 +63,17 @@ class Worker:
         if line := self._process.stdout.readline():
             return line.strip()
         raise click.ClickException("a worker has exited: see its error above")
+
+
+@contextmanager
+def checked_out(commit: str) -> Iterator[Path]:
+    """Yield a temporary directory with the package of a commit."""
+    archive = subprocess.run(["git", "-C", str(ROOT), "archive", commit, "zkv"], stdout=subprocess.PIPE, check=False)
+    if archive.returncode:
+        raise click.BadParameter(f"unknown commit {commit!r}", param_hint="COMMIT")
+    with tempfile.TemporaryDirectory() as directory:
+        subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+        yield Path(directory)
 
 
 def in_turn(command: str, earlier: Worker, current: Worker, rounds: int) -> Costs:
@@ -112,13 +124,8 @@ def compare_calls(old: Path, rounds: int, clusters: int) -> None:
 @click.option("--clusters", type=click.IntRange(min=1), default=4, show_default=True, help="Pairs of clusters.")
 @announced(240)
 def main(commit: str, rounds: int, faults: int, clusters: int) -> None:
-    archive = subprocess.run(["git", "-C", str(ROOT), "archive", commit, "zkv"], stdout=subprocess.PIPE, check=False)
-    if archive.returncode:
-        raise click.BadParameter(f"unknown commit {commit!r}", param_hint="COMMIT")
-    click.echo(f"{'':44}{commit:>10}{'current':>10}{'ratio':>8}")
-    with tempfile.TemporaryDirectory() as directory:
-        subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
-        old = Path(directory)
+    with checked_out(commit) as old:
+        click.echo(f"{'':44}{commit:>10}{'current':>10}{'ratio':>8}")
         compare_calls(old, rounds, clusters)
         if not faults:
             return

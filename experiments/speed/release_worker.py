@@ -1,4 +1,4 @@
-"""The worker of `release`. It measures whichever version of zkv is on its path.
+"""The worker of `release` and `locks`. It measures whichever version of zkv is on its path.
 
 Its arguments are a number of nodes and "secure" or "open", to start a cluster with three replicas, or else the endpoint
 of a manager. Each input line names a function of `commands`, whose result is printed.
@@ -10,6 +10,7 @@ import asyncio
 import sys
 import time
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -27,6 +28,8 @@ SETTLE_S: Final = 3.0
 IDLE_S: Final = 2.0
 TURN_S: Final = 0.03
 """Turns are short, so that both versions see the same state of the machine."""
+LOCK_TURN_S: Final = 0.1
+LOCK_CALLERS: Final = (1, 4, 100)
 
 
 def call_ms(call: Callable[[str], object], keys: list[str] = KEYS) -> float:
@@ -102,6 +105,52 @@ def single_calls(kv: Any) -> dict[str, Callable[[str], Any]]:
     }
 
 
+def threads_lock_ms(kv: Client, pool: ThreadPoolExecutor, names: list[str]) -> float:
+    """Let a thread for each name acquire and release that lock for a turn. Return the time per acquisition."""
+
+    def repeat(name: str) -> int:
+        count = 0
+        while time.perf_counter() - began_s < LOCK_TURN_S:
+            with kv.lock(name):
+                count += 1
+        return count
+
+    began_s = time.perf_counter()
+    total = sum(pool.map(repeat, names))
+    return 1000 * (time.perf_counter() - began_s) / total
+
+
+async def tasks_lock_ms(kv: AsyncClient, names: list[str]) -> float:
+    """Like `threads_lock_ms`, with tasks."""
+
+    async def repeat(name: str) -> int:
+        count = 0
+        while time.perf_counter() - began_s < LOCK_TURN_S:
+            async with kv.lock(name):
+                count += 1
+        return count
+
+    began_s = time.perf_counter()
+    total = sum(await asyncio.gather(*map(repeat, names)))
+    return 1000 * (time.perf_counter() - began_s) / total
+
+
+def lock_cases(kv: Client, async_kv: AsyncClient, runner: asyncio.Runner) -> dict[str, Callable[[], float]]:
+    """Return the measurements of locks by name."""
+
+    def run_tasks(names: list[str]) -> float:
+        return runner.run(tasks_lock_ms(async_kv, names))
+
+    pool = ThreadPoolExecutor(max(LOCK_CALLERS))  # it starts its threads only when they are needed
+    cases: dict[str, Callable[[], float]] = {}
+    for kind, measure in (("threads", partial(threads_lock_ms, kv, pool)), ("tasks", run_tasks)):
+        for callers in LOCK_CALLERS:
+            cases[f"{kind}: {callers}, a lock each"] = partial(measure, KEYS[:callers])
+            if callers > 1:
+                cases[f"{kind}: {callers}, one lock"] = partial(measure, KEYS[:1] * callers)
+    return cases
+
+
 def cpu_ms(cluster: LocalCluster) -> float:
     """Return the CPU time of all threads of the manager and the nodes."""
     status = cluster.status()
@@ -144,7 +193,9 @@ def commands(
     names = ";".join(calls)
     calls["mput-large"] = lambda: call_ms(lambda _: kv.mput(LARGE_BATCH), KEYS[:1])
     calls["hash"] = lambda: call_ms(lambda key: kv.hash(f"hash:{key}").update(FIELDS), KEYS[:2])
-    return {"manager": lambda: kv.manager, "calls": lambda: names, "idle": idle, "failover": failover, **calls}
+    locks = lock_cases(kv, async_kv, runner)
+    lists = {"calls": lambda: names, "locks": lambda: ";".join(locks)}
+    return {"manager": lambda: kv.manager, "idle": idle, "failover": failover, **lists, **calls, **locks}
 
 
 def main() -> None:
