@@ -1,6 +1,6 @@
 """Asks the nodes for their ephemeral keys, which a dump marks and a load leaves alone.
 
-A primary knows such a key from its holder's renewals. This module does no I/O: it defines a procedure
+A node knows such a key from its holder's renewals. This module does no I/O: it defines a procedure
 (`zkv.client.plans`).
 """
 

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from tests.scenario.recipes.interference import intercepted, on_one_node, refuse
+from zkv.client.recipes.ephemeral import MAX_INTERVAL_S
 from zkv.core.operations import GET, RENEW
 
 
@@ -15,6 +16,13 @@ async def test_key_that_is_written_during_the_exit_is_deleted_only_if_it_has_our
         async with part.kv.ephemeral("leader", "ours", ttl_s=60):
             pass
     assert await part.kv.get("leader") == left
+
+
+@on_one_node
+async def test_key_with_a_long_ttl_is_renewed_at_once_and_then_regularly(part):
+    with intercepted(part.kv, RENEW, skip=2):
+        async with part.kv.ephemeral("leader", "ours", ttl_s=3600):
+            await asyncio.sleep(MAX_INTERVAL_S + 1)
 
 
 @on_one_node

@@ -5,7 +5,6 @@ A missing cache entry is computed again. A missing lock, job or rendezvous makes
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Collection
 from typing import Final
 
@@ -29,8 +28,6 @@ PROTECTED_PREFIXES: Final = (
 """In any namespace. These are stored formats of the client's recipes."""
 STOP_COUNT_PREFIXES: Final = tuple(PARTITION_TYPES[0] + start for start in (b"zkv:queue:", b"zkv:group:"))
 """Of the tuple keys that count how often jobs were stopped (SAFETY 53)."""
-MAX_EPHEMERAL_KEYS: Final = 2**16
-"""Beyond this number, the keys that were renewed longest ago lose their protection."""
 RENEWAL_SLACK_MS: Final = 2000
 """An ephemeral key expires within this time of what its last RENEW asked for, which a PUT may have followed."""
 PROTECTED_SCRIPTS_SHARE: Final = 2 * SCRIPTS_SHARE
@@ -57,48 +54,28 @@ class ProtectedKeys:
 
     def __init__(self, state: NodeState) -> None:
         self._state = state
-        self._ephemeral: dict[Key, int] = {}
-        """Key -> its shard, oldest renewal first. Only RENEW tells an ephemeral key from a cached value. Its holder
-        sends one before it writes the key.
-        """
-        self._expiries: defaultdict[int, dict[Key, int]] = defaultdict(dict)
-        """Shard -> its ephemeral keys -> the expiry that the last RENEW asked for."""
-
-    def record_renewal(self, shard: int, key: Key, expires_ms: int) -> None:
-        """Protect an ephemeral key until the cluster time `expires_ms`."""
-        ephemeral = self._ephemeral
-        ephemeral.pop(key, None)
-        oldest = next(iter(ephemeral), None)
-        if oldest is not None and (
-            len(ephemeral) >= MAX_EPHEMERAL_KEYS or not self._is_ephemeral(ephemeral[oldest], oldest)
-        ):
-            del self._expiries[ephemeral.pop(oldest)][oldest]
-        ephemeral[key] = shard
-        self._expiries[shard][key] = expires_ms
-
-    def _is_ephemeral(self, shard: int, key: Key) -> bool:
-        return key in self._ephemeral and self._expiries[shard][key] > self._state.cluster_ms
 
     def ephemeral_keys(self, shard: int) -> Collection[Key]:
-        """Return the keys of a shard that may be ephemeral. There are at most `MAX_EPHEMERAL_KEYS`."""
-        return self._expiries[shard].keys()
+        """Return the keys of a shard that may be ephemeral. Their number is bounded."""
+        return self._state.storage.renewals.keys(shard)
 
     def ephemeral_entry(self, shard: int, key: Key) -> StoredEntry | None:
         """Return an entry whose value tells whether an ephemeral key still exists, or None if it is not ephemeral.
 
         A key that has been overwritten with another lifetime is not ephemeral any more.
         """
-        if key not in self._expiries[shard] or not self._is_ephemeral(shard, key):
+        renewed_until_ms = self._state.storage.renewals.expiry_of(shard, key)
+        if not renewed_until_ms:
             return None
         _, value, expires_ms = unpack_entry(self._state.storage.store.entry(shard, key))
-        if value is not None and abs(expires_ms - self._expiries[shard][key]) > RENEWAL_SLACK_MS:
+        if value is not None and abs(expires_ms - renewed_until_ms) > RENEWAL_SLACK_MS:
             return None
         return pack_entry(0, value is not None, 0)
 
     def includes(self, shard: int, key: Key) -> bool:
         """Return whether an existing key must not be evicted."""
         store = self._state.storage.store
-        if has_protected_name(key) or self._is_ephemeral(shard, key):
+        if has_protected_name(key) or self._state.storage.renewals.expiry_of(shard, key):
             return True
         if shard in store.script_bytes and is_script(key):
             return store.script_bytes[shard] <= PROTECTED_SCRIPTS_SHARE * least_limit_bytes(self._state, key)

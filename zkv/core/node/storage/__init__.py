@@ -37,6 +37,7 @@ What a write leaves behind:
 - `followed_streams`: the last stream that has ended under each name that has followers.
 - `tails`: the entries that are not yet known to be committed.
 - `sessions`: the stored results of each client's writes, which make retries idempotent.
+- `renewals`: which keys are ephemeral.
 - `recent_pops`: what a primary needs to undo its latest pops.
 - `watch_history`: the recent writes from which watch events are taken.
 - `watch_pins`: the events of open watches that the history has dropped.

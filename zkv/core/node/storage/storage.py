@@ -24,6 +24,7 @@ from zkv.core.node.storage.kept_entries import KeptEntries
 from zkv.core.node.storage.member_ranges import bounds_of, find_ranges
 from zkv.core.node.storage.overflow import Overflow
 from zkv.core.node.storage.recent_pops import RecentPops
+from zkv.core.node.storage.renewals import Renewals
 from zkv.core.node.storage.sessions import SessionPart, Sessions
 from zkv.core.node.storage.stale_copies import MemoryCopy, StaleCopies, StaleCopy
 from zkv.core.node.storage.store import Store
@@ -35,6 +36,7 @@ from zkv.core.node.storage.wal_buffer import WalBuffer
 from zkv.core.node.storage.wal_records import Entries, EntriesRemoved, Positions, ShardsCleared, ShardsKept
 from zkv.core.node.storage.watch_history import SYSTEM, History
 from zkv.core.node.tick_timer import TickTimer
+from zkv.core.operations import RENEWED
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import (
     AdoptPart,
@@ -71,6 +73,7 @@ class Storage:
         self.store = Store(settings.shards)
         self.sessions = Sessions(settings.session_ttl_ms)
         self.recent_pops = RecentPops()
+        self.renewals = Renewals(context)
         self.tails = Tails()
         self.stale = StaleCopies()
         self._to_fill: dict[int, MemoryCopy] = {}
@@ -174,6 +177,8 @@ class Storage:
             self.debts.charge_members(store.collections.created - members)
         if part.expiries:
             self.debts.expiry.charge(len(part.expiries) - part.expiries.count(0))
+            if part.results and RENEWED in part.results:
+                self.renewals.record_writes(part)
         if has_none(part.values):
             if part.client == SYSTEM:
                 self._track_removals(part.shards, part.versions, part.keys)

@@ -368,7 +368,7 @@ def test_list_of_ephemeral_keys_looks_up_a_limited_number_in_each_step(monkeypat
     node, keys, lookups = Node(), [f"worker{number}" for number in range(95)], Counter[float]()
     protected = node.scans._protected
     for key in keys:
-        protected.record_renewal(0, key, node.cluster_ms + 5000)
+        node.state.storage.renewals.record(0, key, node.cluster_ms + 5000)
     entry_of = protected.ephemeral_entry
     monkeypatch.setattr(
         protected, "ephemeral_entry", lambda *name: lookups.update([node.state.now_ms]) or entry_of(*name)
