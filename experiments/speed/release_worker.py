@@ -30,6 +30,8 @@ TURN_S: Final = 0.03
 """Turns are short, so that both versions see the same state of the machine."""
 LOCK_TURN_S: Final = 0.1
 LOCK_CALLERS: Final = (1, 4, 100)
+TIMEOUT_S: Final = 60.0
+"""The last of many callers may wait long for a lock on a busy machine."""
 
 
 def call_ms(call: Callable[[str], object], keys: list[str] = KEYS) -> float:
@@ -110,7 +112,7 @@ def threads_lock_ms(kv: Client, pool: ThreadPoolExecutor, names: list[str]) -> f
 
     def repeat(name: str) -> int:
         count = 0
-        while time.perf_counter() - began_s < LOCK_TURN_S:
+        while not count or time.perf_counter() - began_s < LOCK_TURN_S:
             with kv.lock(name):
                 count += 1
         return count
@@ -125,7 +127,7 @@ async def tasks_lock_ms(kv: AsyncClient, names: list[str]) -> float:
 
     async def repeat(name: str) -> int:
         count = 0
-        while time.perf_counter() - began_s < LOCK_TURN_S:
+        while not count or time.perf_counter() - began_s < LOCK_TURN_S:
             async with kv.lock(name):
                 count += 1
         return count
@@ -203,10 +205,12 @@ def main() -> None:
         cluster = None
         if len(sys.argv) == 3:
             cluster = stack.enter_context(LocalCluster(int(sys.argv[1]), 3, secure=sys.argv[2] == "secure"))
-        kv = stack.enter_context(Client(sys.argv[1]) if cluster is None else cluster.client())
+        kv = stack.enter_context(
+            Client(sys.argv[1], TIMEOUT_S) if cluster is None else cluster.client(timeout_s=TIMEOUT_S)
+        )
         kv.mput(dict.fromkeys(KEYS, VALUE))
         kv.mput(BATCH)
-        runner, async_kv = stack.enter_context(asyncio.Runner()), AsyncClient(kv.manager)
+        runner, async_kv = stack.enter_context(asyncio.Runner()), AsyncClient(kv.manager, TIMEOUT_S)
         stack.callback(lambda: runner.run(async_kv.close()))
         named = commands(kv, async_kv, runner, cluster)
         for line in sys.stdin:
