@@ -88,7 +88,7 @@ def linsert(session: Session, key: bytes, where: bytes, pivot: bytes, value: byt
     async def run(tx: AsyncTransaction) -> Reply:
         deque = tx.deque(name)
         try:
-            index = await deque.index(stored(pivot))
+            index = await deque.index(for_gateway.as_stored(stored(pivot)))
         except ValueError as error:
             if type(error) is not ValueError:  # some errors of zkv are ValueErrors
                 raise
@@ -202,10 +202,11 @@ def lpos(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
 def lrem(session: Session, key: bytes, count: bytes, value: bytes) -> Plan:
     name = stored(key)
     most = integer(count)
-    call = KeyCommand(name, lambda kv: kv.deque(name).discard(stored(value), abs(most) or None, reverse=most < 0), int)
+    sought = for_gateway.as_stored(stored(value))
+    call = KeyCommand(name, lambda kv: kv.deque(name).discard(sought, abs(most) or None, reverse=most < 0), int)
     if 0 < abs(most) <= limits.ATOMIC_ENTRIES:
         return removal(call)
-    return removal(call, lambda client: client.deque(name).count(stored(value)))
+    return removal(call, lambda client: client.deque(name).count(sought))
 
 
 @command("ltrim", "write")
