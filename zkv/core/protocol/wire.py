@@ -25,6 +25,13 @@ import msgpack
 
 from zkv.core.limits import SHORT_BYTES
 
+# The parser below relies on how the compiled implementation applies its limits. The other one would drop valid frames.
+if msgpack.Unpacker.__module__ == "msgpack.fallback":
+    raise ImportError(
+        "zkv needs the compiled implementation of msgpack, but this process has the one in pure Python: use CPython, "
+        "unset MSGPACK_PUREPYTHON, and install msgpack from a wheel"
+    )
+
 _Packer: Final = msgpack.Packer
 _unpackb: Final = msgpack.unpackb
 
