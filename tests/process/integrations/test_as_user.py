@@ -392,15 +392,17 @@ def test_watch_of_a_removed_user_raises_and_continues_with_a_new_file(cluster, t
     cluster.remove_user("leaver")
 
 
-def test_mirror_says_that_it_lacks_the_right_and_then_catches_up(tenant, kv, visitor, caplog):
+def test_mirror_says_that_it_lacks_the_right_and_then_catches_up(tenant, kv, visitor):
     (client, users), grant = visitor, {tenant.namespace: False}
     with client.mirror("flags:") as mirror:
         users.revoke("visitor", grant)
         version = kv.put("flags:dark", True).version
-        eventually(lambda: "no longer updated" in caplog.text, "the mirror warns")
+        eventually(lambda: mirror._denial, "the mirror is denied")
         with pytest.raises(AccessDenied, match="visitor may not read"):
             mirror.wait_for(version, timeout_s=0.3)
-        assert (dict(mirror), caplog.text.count("no longer updated")) == ({}, 1)
+        for read in (dict, len, lambda mirror: mirror.get("dark")):
+            with pytest.raises(AccessDenied, match="visitor may not read"):
+                read(mirror)
         users.grant("visitor", grant)
         mirror.wait_for(version, timeout_s=WAIT_S)
         assert mirror["dark"]

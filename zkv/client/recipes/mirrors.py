@@ -6,13 +6,13 @@ entered again in the child.
 
 from __future__ import annotations
 
-import logging
 import threading
 import weakref
 from collections.abc import Generator, ItemsView, Iterator, Mapping, ValuesView
+from copy import copy
 from functools import partial
 from math import inf
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 
 from zkv.client.plans import Awaiting, Blocking, FullClient, Pause, Step, bind_operations, operation
 from zkv.client.recipes.background import repeat
@@ -30,6 +30,13 @@ POLL_S: Final = 0.05
 """The longest wait for changes, and so the longest delay before the background loop notices a `wait_for`."""
 CONFIRM_S: Final = 2.0
 """The interval at which a mirror catches up explicitly, because a watch cannot tell a quiet node from a failed one."""
+
+
+class _Unreadable(NamedTuple):
+    """Stands for a value that this process cannot decode."""
+
+    error: ZkvError
+    """Each read raises a copy, because the traceback of one object would grow with every read."""
 
 
 class MirrorOperations(Mapping[str, V_co]):
@@ -52,7 +59,14 @@ class MirrorOperations(Mapping[str, V_co]):
         self._starting = PerProcess(threading.Lock)
 
     def __getitem__(self, key: str) -> V_co:
-        return self._values[key] if self._running_in == this_process() else self._current_values()[key]
+        is_current = self._running_in == this_process() and not self._denial
+        value: V_co = self._values[key] if is_current else self._current_values()[key]
+        if isinstance(value, _Unreadable):
+            raise copy(value.error)
+        return value
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._current_values()
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._current_values().copy())
@@ -67,10 +81,10 @@ class MirrorOperations(Mapping[str, V_co]):
         ...     dict(config.items())
         {}
         """
-        return self._current_values().copy().items()
+        return self._snapshot().items()
 
     def values(self) -> ValuesView[V_co]:
-        return self._current_values().copy().values()
+        return self._snapshot().values()
 
     values.__doc__ = items.__doc__
 
@@ -116,7 +130,7 @@ class MirrorOperations(Mapping[str, V_co]):
             raise UsageError(f"version must be the `version` of a write's result, not {version!r}")
         limit_s = checked_wait_s(seconds(timeout_s), self._client.timeout_s)
         began_s = now_s()
-        self._current_values()
+        self._ensure_running()
         while self._confirmed_s < began_s:
             if key is not None and self._versions.get(key, -1) >= version:
                 return
@@ -137,14 +151,26 @@ class MirrorOperations(Mapping[str, V_co]):
         self._running_in = None
         self._is_closed = True
 
+    def _snapshot(self) -> dict[str, V_co]:
+        values = self._current_values().copy()
+        for value in values.values():
+            if isinstance(value, _Unreadable):
+                raise copy(value.error)
+        return values
+
     def _current_values(self) -> dict[str, V_co]:
+        self._ensure_running()
+        if self._denial:  # unlike an outage, this may never end, so the contents must not stand in for the keys
+            raise AccessDenied(self._denial)
+        return self._values
+
+    def _ensure_running(self) -> None:
         if self._is_closed:
             raise ClosedError("this mirror or its client is closed")
         if self._running_in != this_process():
             if not isinstance(self, Blocking):
                 raise UsageError("this mirror has not been started in this process: enter it with `async with`")
             self._client._run(self._start_steps())
-        return self._values
 
     def _start_steps(self) -> Generator[Step, Any, None]:
         feed = ChangeFeed(self._client, self.prefix)
@@ -159,6 +185,7 @@ class MirrorOperations(Mapping[str, V_co]):
             if self._running_in == this_process() and isinstance(self, Blocking):
                 return  # another thread has already started it
             self._feed = feed
+            self._denial = ""
             for changes in scanned:
                 self._apply(feed, changes)
             repeat(self._client, 0.0, partial(_follow, weakref.ref(self), feed))
@@ -174,8 +201,6 @@ class MirrorOperations(Mapping[str, V_co]):
             self.close()
             raise
         except AccessDenied as error:
-            if not self._denial:
-                logging.getLogger("zkv").warning("the mirror of %r is no longer updated: %s", self.prefix, error)
             self._denial = str(error)
             raise
         if confirms and feed is self._feed:
@@ -189,15 +214,15 @@ class MirrorOperations(Mapping[str, V_co]):
         versions = {} if changes.is_snapshot else self._versions
         for key, version, stored in changes.rows:
             name = key[len(self.prefix) :]
-            if stored is not None:
-                try:
-                    values[name] = listed_values(self._client._codec, [stored])[0]
-                    versions[name] = version
-                    continue
-                except ZkvError as error:
-                    logging.getLogger("zkv").warning("omitting %r from the mirror: %s", key, error)
-            values.pop(name, None)
-            versions.pop(name, None)
+            if stored is None:
+                values.pop(name, None)
+                versions.pop(name, None)
+                continue
+            try:
+                values[name] = listed_values(self._client._codec, [stored])[0]
+            except ZkvError as error:
+                values[name] = _Unreadable(error)
+            versions[name] = version
         self._values = values
         self._versions = versions
 
@@ -216,7 +241,7 @@ class Mirror(MirrorOperations[V_co], Blocking):
 
     Reads are local and send no request. The mirror lags slightly behind the cluster, and different keys may lag by
     different amounts. While the cluster is unavailable, it keeps its last contents. Do not modify the values that it
-    returns.
+    returns. Like `get`, a read raises ZkvError if its value cannot be decoded, and AccessDenied while access is denied.
 
     >>> put = kv.put("config:color", "green")
     >>> with kv.mirror("config:") as config:
