@@ -3,9 +3,9 @@
 A client that is opened with `Client(codec=…)` passes such values to the codec, including those nested in lists and
 dicts. It also offers the codec instances of subclasses of containers, dates, times, Decimal, complex and UUID, such as
 an OrderedDict, as well as pydantic models, paths, IP addresses, patterns, deques, fractions and time zones, and
-dataclasses with an attribute that zkv cannot encode. If the codec raises an exception for one of these, the value is
-stored as it would be without a codec. All other values are stored as usual and can be read by any client. A value that
-a codec has encoded can be read only by clients with the same codec, except for the fields of such a dataclass.
+objects whose attributes, class or time zone zkv cannot encode. If the codec raises an exception for one of these, the
+value is stored or refused as it would be without a codec. All other values are stored as usual and can be read by any
+client. A value that a codec has encoded can be read only by clients with the same codec.
 
 Because a codec does not see every value, it is not suitable for encryption or compression. For those, open the client
 with `raw=True` and store bytes that you have encoded yourself.

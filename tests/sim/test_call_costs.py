@@ -123,12 +123,6 @@ class Meter:
                 self.counts[self._column] += 1
 
 
-@pytest.fixture(autouse=True)
-def no_attributes_so_far(monkeypatch):
-    """Once a process has stored the attributes of an object, as other tests do, its client checks each write."""
-    monkeypatch.setattr("zkv.values.whole.ENCODED.has_attributes", False)
-
-
 class QuietPrograms(Programs):
     def start(self):
         self.sim.direct.is_enabled = True

@@ -9,8 +9,6 @@
     signatures      the overloads of operations, for type checkers
     generics        the base of the classes that accept type arguments
     translate       converts plans to calls of the client core, and failures to exceptions
-    fitting         leaves out the attributes of objects where they would make a write too large
-    plan_fitting    does that to a plan before it is sent
     current_map     keeps the plans that depend on a shard map from reaching another cluster
     cached_reads    answers reads from the client's memory
     namespaces      adds the namespace prefix to keys, and strips it from replies

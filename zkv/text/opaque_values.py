@@ -6,10 +6,11 @@ and the output of a codec as bytes. Like pydantic, they mask a model's secrets a
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import Any, Final
 
 from zkv.values import Typed, encoding_of
+from zkv.values.bases import BASE
 from zkv.values.models.field_types import SECRET, TEXT
 from zkv.values.models.state import EXTRA, SPECIAL_FIELDS
 
@@ -30,6 +31,9 @@ class _Member(str):
         return f"{type(self).__name__}.{self}"
 
 
+_HASHABLE: Final = {base: type(base.__name__, (base,), {"__hash__": object.__hash__}) for base in (dict, list, set)}
+
+
 class _Encoded:
     """A stand-in for any codec. Decoding returns the encoded bytes."""
 
@@ -47,9 +51,16 @@ def _record_from(head: str, values: Sequence[Any]) -> Any:
         return "**********"
     if TEXT in stored:
         return stored[TEXT]
+    if BASE in stored:
+        return _hashable(stored[BASE])
     shown = {field: value for field, value in stored.items() if field not in SPECIAL_FIELDS}
     shown.update((field, value) for field, value in stored.get(EXTRA, {}).items() if field not in stored)
     return _stub_class(name, _Record)(shown)
+
+
+def _hashable(value: Any) -> Any:
+    """Return the base value of a subclass in a form that can be a key, as the subclass may have been."""
+    return value if isinstance(value, Hashable) else _HASHABLE[type(value)](value)
 
 
 def _member_from(text: str) -> Any:

@@ -2,14 +2,14 @@
 
 A value is stored as the name of its class, followed by the member's name or by the names and values of the fields. The
 reader must have imported the class. A name can resolve only to an Enum, a named tuple, a dataclass or one of the types
-of `zkv.values.models`. The object is created without calling `__new__`, `__init__` or `__post_init__`. If the class has
-gained a field, its `default_factory` is called.
+of `zkv.values.models` and `zkv.values.bases`. The object is created without calling `__new__`, `__init__` or
+`__post_init__`. If the class has gained a field, its `default_factory` is called.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from enum import Enum, Flag
 from typing import Any, NamedTuple
 
@@ -17,17 +17,18 @@ from zkv.errors import UsageError, ZkvError
 from zkv.values.attributes import (
     OBJECT,
     PREFIX,
-    UNREADABLE,
     AttributeFinder,
     attribute_finder,
     new_object,
     restore_attributes,
     validated_columns,
 )
-from zkv.values.evolution import check_change, note_ignored, warn_of_renaming
+from zkv.values.bases import BASE, FACTORY, instance_from
+from zkv.values.evolution import check_change, check_renaming
 from zkv.values.models import state
 from zkv.values.models.field_types import field_type_of, standard_type
 from zkv.values.names import class_of, display_name, is_findable, stored_name
+from zkv.values.unknown import keep_unknown, removed_fields
 
 
 class RecordLayout(NamedTuple):
@@ -37,7 +38,7 @@ class RecordLayout(NamedTuple):
     """`MODULE:CLASS FIELD FIELD …`"""
     values: Callable[[Any], Sequence[Any]]
     """Returns the values of an instance's fields, in order."""
-    attributes: AttributeFinder | None
+    attributes: AttributeFinder
 
 
 def record_of(kind: type) -> RecordLayout | None:
@@ -75,20 +76,51 @@ def record_from(head: str, values: Sequence[Any]) -> Any:
         return _instance(kind, fields, values)
     stored = dict(zip(fields, values, strict=True))
     attributes = _take_attributes(kind, stored) if state.PRIVATE in stored else {}
-    if known is None:
-        record = _other_record_from(kind, name, stored)
+    if BASE in stored:
+        record = instance_from(kind, stored)
+        rest = _without(stored, (BASE, FACTORY))
+    elif known is None:
+        record, rest = _other_record_from(kind, name, stored)
     else:
         record = _instance(kind, known, _adapted(kind, known, stored), attributes.get(OBJECT))
-    restore_attributes(record, attributes)
+        rest = _without(stored, known)
+    unplaced = restore_attributes(record, attributes)
+    if unplaced:
+        rest[state.PRIVATE] = rest.get(state.PRIVATE, {}) | unplaced
+    unknown = _unknown_part(kind, rest) if rest else None
+    if unknown:
+        keep_unknown(record, unknown)
     return record
 
 
+def _without(stored: dict[str, Any], names: Collection[str]) -> dict[str, Any]:
+    return {name: value for name, value in stored.items() if name not in names}
+
+
+def _unknown_part(kind: type, rest: dict[str, Any]) -> dict[str, Any]:
+    """Return what must be stored again of the part of a record that the class has not read."""
+    removed = {prefix + name for name in removed_fields(kind) for prefix in ("", PREFIX)}
+    fields = _without(rest, {*removed, *state.SPECIAL_FIELDS})
+    private = _without(rest.get(state.PRIVATE, {}), {*removed, state.UNCHECKED})
+    # The marks that keep a newer model from validating a field stay with that field.
+    unchecked = [name for name in rest.get(state.PRIVATE, {}).get(state.UNCHECKED, ()) if name in fields]
+    if unchecked:
+        private[state.UNCHECKED] = unchecked
+    special = {
+        state.UNSET: [name for name in rest.get(state.UNSET, ()) if name in fields],
+        state.EXTRA: _without(rest.get(state.EXTRA, {}), removed),
+        state.PRIVATE: private,
+    }
+    return fields | {name: part for name, part in special.items() if part}
+
+
 def _take_attributes(kind: type, stored: dict[str, Any]) -> dict[str, Any]:
-    """Return the attributes of a record. Add those that have become fields of the class to `stored` instead."""
+    """Remove the attributes from a record and return them. Those that have become fields are added to `stored`."""
     private = stored[state.PRIVATE]
     attributes = {name.removeprefix(PREFIX): private[name] for name in private if name.startswith(PREFIX)}
+    stored[state.PRIVATE] = {name: item for name, item in private.items() if not name.startswith(PREFIX)}
     for name in state.field_names(kind) if state.is_model(kind) else _fields_of(kind) or ():
-        if attributes.get(name, UNREADABLE) is not UNREADABLE:
+        if name in attributes:
             stored.setdefault(name, attributes.pop(name))
     return attributes
 
@@ -111,25 +143,23 @@ def _instance(kind: type, known: Sequence[str], values: Sequence[Any], from_code
     return record
 
 
-def ignore_field(name: str, field: str) -> bool:
-    """Note that the class called `name` is read without the stored `field`. Return False if the class needs it."""
+def lacks_field(name: str, field: str) -> bool:
+    """Return whether this program has the class called `name`, and can read it without the stored `field`."""
     try:
         kind = class_of(name)
     except ZkvError:
         return False
     known = state.names_read_by(kind) if state.is_model(kind) else _fields_of(kind)
-    if known is None or field in known:
-        return False
-    note_ignored(kind, [field])
-    return True
+    return known is not None and field not in (*known, *state.SPECIAL_FIELDS)
 
 
-def _other_record_from(kind: type, name: str, stored: dict[str, Any]) -> Any:
+def _other_record_from(kind: type, name: str, stored: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+    """Return a model or a field type, and the part of the record that its class has not read."""
     if state.is_model(kind):
         return state.model_from(kind, stored)
     field_type = field_type_of(kind)
     if field_type is not None and field_type.field in stored:
-        return field_type.restore(kind, stored[field_type.field])
+        return field_type.restore(kind, stored[field_type.field]), {}
     raise ZkvError(
         f"cannot decode a {display_name(name)}: in this program it is not a named tuple, dataclass or pydantic model"
     )
@@ -140,9 +170,7 @@ def _adapted(kind: type, known: Sequence[str], stored: dict[str, Any]) -> list[A
     values: dict[str, Any] = {}
     factories = {name: _default_factory(kind, name, values) for name in known if name not in stored}
     check_change(kind, stored, known, [name for name, factory in factories.items() if factory is None])
-    ignored = stored.keys() - {*known, *state.SPECIAL_FIELDS}
-    warn_of_renaming(kind, ignored, factories)
-    note_ignored(kind, [*ignored, *stored.get(state.EXTRA, ())])
+    check_renaming(kind, stored.keys() - {*known, *state.SPECIAL_FIELDS}, factories)
     for name in known:
         factory = factories.get(name)
         values[name] = stored[name] if factory is None else factory()

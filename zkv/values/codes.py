@@ -30,7 +30,7 @@ CODE_TUPLE: Final = 3
 CODE_SET: Final = 4
 CODE_FROZENSET: Final = 5
 CODE_RECORD: Final = 6
-"""A dataclass, a named tuple or a pydantic model."""
+"""A dataclass, a named tuple, a pydantic model or an instance of a subclass."""
 
 # These codes appear as a whole value or within CODE_PACKED.
 CODE_MEMBER: Final = 7

@@ -13,12 +13,12 @@ from typing import Any, Final, NamedTuple
 
 from msgpack import ExtType, Timestamp
 
-from zkv.errors import ZkvError
-from zkv.values import classes, codes
+from zkv.values import bases, classes, codes
 from zkv.values.arrays import array_to_wire, is_numpy
 from zkv.values.attributes import AttributeFinder, attribute_finder
 from zkv.values.models.field_types import Wrapped
-from zkv.values.names import is_findable
+from zkv.values.names import is_findable, stored_name
+from zkv.values.zones import decode_zoned, encode_zoned, with_zone
 
 INT_LOW: Final = -(2**63)
 INT_HIGH: Final = 2**64 - 1
@@ -55,6 +55,9 @@ class Form(NamedTuple):
     """Returns the groups of items in a container, which are packed too. None if the type is not a container."""
     attributes: AttributeFinder | None = None
     """Returns the state of a value that `pack` omits. None if the type has no such state."""
+    exact: Callable[[Any, Any], Any] | None = None
+    """Takes a value and the result of `pack`, and adds the class or the time zone, or raises UsageError. None if `pack`
+    loses neither."""
 
 
 def _marked(code: int) -> Form:
@@ -65,6 +68,18 @@ def _marked(code: int) -> Form:
 def packed_record(head: str, values: Iterable[Any]) -> list[Any]:
     """Return what to pack for a record whose head depends on the value."""
     return [ExtType(codes.CODE_RECORD, head.encode()), *values]
+
+
+def subclass_form(kind: type, base: type, form: Form) -> Form:
+    """Return the form of a subclass, given one that packs its instances as `base`."""
+    if bases.is_stand_in(kind):
+        return form
+
+    def exact(value: Any, packed: Any) -> Any:
+        fields = bases.record_fields(value, packed if form.exact is None else form.exact(value, packed))
+        return packed_record(" ".join((stored_name(kind), *fields)), fields.values())
+
+    return form._replace(attributes=attribute_finder(kind, getattr(base, "__slots__", ())), exact=exact)
 
 
 _CONTAINERS: Final[dict[type, Form]] = {
@@ -86,6 +101,7 @@ class _Atom(NamedTuple):
     encode: Callable[[Any], bytes]
     decode: Callable[[Any, bytes], Any]
     """Takes the type, which is imported on demand, and the bytes, and returns the value."""
+    exact: Callable[[Any, Any], Any] | None = None
 
 
 def _text(value: Any) -> bytes:
@@ -100,63 +116,15 @@ def _microseconds(value: Any) -> bytes:
     return b"%d" % ((value.days * 86400 + value.seconds) * 1_000_000 + value.microseconds)
 
 
-def _encode_zoned(value: Any) -> bytes:
-    """Encode a datetime or time as in RFC 9557: 2026-07-01T12:00:00+02:00[Europe/Berlin].
-
-    A zone without a key is written as its offset. A value without an offset gets a tag if `fold` is set, which marks
-    the repeated hour at the end of daylight saving time.
-    """
-    key = getattr(value.tzinfo, "key", None)  # only a ZoneInfo has a key
-    second = value.fold and value.utcoffset() is None
-    return "".join((value.isoformat(), f"[{key}]" if key else "", _FOLD_TAG if second else "")).encode()
-
-
-_FOLD_TAG: Final = "[fold=1]"
-
-
-def _decode_zoned(kind: Any, data: bytes) -> Any:
-    whole = data.decode()
-    text, _, key = whole.removesuffix(_FOLD_TAG).partition("[")
-    value = kind.fromisoformat(text)
-    if whole.endswith(_FOLD_TAG):
-        return value.replace(fold=1, tzinfo=_zone(key.removesuffix("]")) if key else None)
-    if not key:
-        return (
-            value.replace(tzinfo=_subsecond_offset(text[-16:])) if text[-16:-7] in ("+00:00:00", "-00:00:00") else value
-        )
-    zone = _zone(key.removesuffix("]"))
-    for fold in (0, 1):
-        local = value.replace(tzinfo=zone, fold=fold)
-        if local.utcoffset() == value.utcoffset():
-            return local
-    return value.astimezone(zone)  # the zone's rules differ on this machine, so preserve the instant
-
-
-def _subsecond_offset(offset: str) -> Any:
-    """Return the zone for an offset below one second, such as "+00:00:00.000001". Python 3.11 parses it as zero."""
-    from datetime import timedelta, timezone
-
-    return timezone(timedelta(microseconds=int(offset[0] + offset[-6:])))
-
-
-def _zone(key: str) -> Any:
-    import zoneinfo
-
-    try:
-        return zoneinfo.ZoneInfo(key)
-    except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError):
-        raise ZkvError(f"cannot decode a value with the unknown time zone {key}: pip install tzdata") from None
-
-
 _BIG: Final = _Atom(codes.CODE_INT, "builtins", "int", b"%x".__mod__, lambda kind, data: kind(data, 16))
 ATOMS: Final = (
     _BIG,
     _Atom(codes.CODE_DECIMAL, "decimal", "Decimal", _text, _parsed),
     _Atom(codes.CODE_COMPLEX, "builtins", "complex", _text, _parsed),
     _Atom(codes.CODE_UUID, "uuid", "UUID", attrgetter("bytes"), lambda kind, data: kind(bytes=data)),
-    _Atom(codes.CODE_DATETIME, "datetime", "datetime", _encode_zoned, _decode_zoned),
+    _Atom(codes.CODE_DATETIME, "datetime", "datetime", encode_zoned, decode_zoned, with_zone),
     _Atom(codes.CODE_DATE, "datetime", "date", _text, lambda kind, data: kind.fromisoformat(data.decode())),
-    _Atom(codes.CODE_TIME, "datetime", "time", _encode_zoned, _decode_zoned),
+    _Atom(codes.CODE_TIME, "datetime", "time", encode_zoned, decode_zoned, with_zone),
     _Atom(
         codes.CODE_TIMEDELTA, "datetime", "timedelta", _microseconds, lambda kind, data: kind(microseconds=int(data))
     ),
@@ -198,13 +166,14 @@ def _form_of(kind: type) -> Form | None:
         return Form(lambda value: ExtType(codes.CODE_MEMBER, to_text(value).encode())) if is_findable(kind) else None
     for base, make in _PLAIN.items():
         if issubclass(kind, base):
-            return Form(make, attributes=attribute_finder(kind, ()))
+            is_native = kind is base and base is not bytearray
+            return Form(make) if is_native else subclass_form(kind, base, Form(make))
     atom = _BY_NAME.get((kind.__module__, kind.__qualname__))
     # While freezegun is active, the module has a subclass under the type's name.
     if atom is not None and kind in getattr(getattr(sys.modules.get(atom.module), atom.name, None), "__mro__", ()):
         code = atom.code
         out = atom.encode
-        return Form(lambda value: ExtType(code, out(value)))
+        return Form(lambda value: ExtType(code, out(value)), exact=atom.exact)
     record = classes.record_of(kind)
     if record is None:
         return None

@@ -1,10 +1,7 @@
-"""Store instances of subclasses of containers and standard types as their base type.
+"""The forms of subclasses of containers and standard types, which `zkv.values.bases` turns into records.
 
 These forms apply only to types that have no form in `zkv.values.forms`, and only after the client's codec has rejected
 the value. A value that does not equal its base value, such as a pandas Timestamp with nanoseconds, is rejected.
-
-Subclasses of `str`, `bytes`, `int` and `float` are always stored as their base type. A codec is required for subclasses
-of numpy arrays, and for a hashable subclass of `dict`, `list` or `set` that is used in a dict key or a set member.
 
 The forms of models and of their field types are here too, so that a program whose codec stores them keeps its encoding.
 """
@@ -12,54 +9,33 @@ The forms of models and of their field types are here too, so that a program who
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
 from enum import Enum
 from typing import Any, Final
 
 from zkv.errors import UsageError
 from zkv.values.attributes import attribute_finder
-from zkv.values.forms import FORMS, Form, FormTable, packed_record
+from zkv.values.bases import COPIES
+from zkv.values.forms import FORMS, Form, FormTable, packed_record, subclass_form
 from zkv.values.models import field_types, state
+from zkv.values.names import stored_name
 
-
-def _time_fields(value: Any) -> tuple[Any, ...]:
-    return value.hour, value.minute, value.second, value.microsecond, value.tzinfo
-
-
-_COPIES: Final[dict[str, Callable[[Any, Any], Any]]] = {
-    "builtins.dict": lambda base, value: base(value.items()),
-    "builtins.list": lambda base, value: base(value),
-    "builtins.tuple": lambda base, value: base(value),
-    "builtins.set": lambda base, value: base(value),
-    "builtins.frozenset": lambda base, value: base(value),
-    "builtins.complex": lambda base, value: base(value.real, value.imag),
-    "decimal.Decimal": lambda base, value: base(value),
-    "uuid.UUID": lambda base, value: base(int=value.int),
-    "datetime.date": lambda base, value: base(value.year, value.month, value.day),
-    "datetime.time": lambda base, value: base(*_time_fields(value), fold=value.fold),
-    "datetime.datetime": lambda base, value: base(
-        value.year, value.month, value.day, *_time_fields(value), fold=value.fold
-    ),
-    "datetime.timedelta": lambda base, value: base(value.days, value.seconds, value.microseconds),
-}
-"""Name of a base type -> function that takes this type and an instance of a subclass, and returns the base value."""
-_WITH_NAN: Final = frozenset(("builtins.complex", "decimal.Decimal"))
+_WITH_NAN: Final = frozenset(("builtins:complex", "decimal:Decimal"))
 """Types that skip the equality check: their copies are always exact, and a NaN would not equal its copy."""
 
 
 def _base_form(kind: type) -> Form | None:
-    """Return the form that stores values of `kind` as its base type, or None if it has no supported base."""
-    # These are stored with their class or not at all: the base value would lose the names of fields and members.
+    """Return the form of a subclass, or None if it has no supported base."""
+    # The base value would lose the names of the fields and members of these.
     if issubclass(kind, Enum) or dataclasses.is_dataclass(kind):
         return None
     if issubclass(kind, tuple) and hasattr(kind, "_fields"):  # a named tuple
         return None
     for base in kind.__mro__[1:]:
-        name = f"{base.__module__}.{base.__qualname__}"
-        if name in _COPIES:
+        name = stored_name(base)
+        if name in COPIES:
             form = FORMS[base]
             if form is not None:
-                return _form_via_base(base, name, form)._replace(attributes=attribute_finder(kind, vars(base)))
+                return subclass_form(kind, base, _form_via_base(base, name, form))
     return None
 
 
@@ -86,21 +62,16 @@ def _pack_field_type(value: Any) -> list[Any]:
 BASE_FORMS: Final = FormTable(lambda kind: _pydantic_form(kind) or _base_form(kind))
 
 
-def loses_hash(kind: type) -> bool:
-    """Return whether values of `kind` can be dict keys or set members although their base values cannot."""
-    return issubclass(kind, dict | list | set) and getattr(kind, "__hash__", None) is not None
-
-
-def _form_via_base(base: type, name: str, form: Form) -> Form:
-    copy = _COPIES[name]
-    columns = form.columns
+def _form_via_base(base: Any, name: str, form: Form) -> Form:
+    copy = COPIES[name]
 
     def pack(value: Any) -> Any:
         try:
             plain = copy(base, value)
-            is_exact = name in _WITH_NAN or bool(value == plain)
+            # The second test fails if the methods of a container show other items than it holds.
+            is_exact = name in _WITH_NAN or bool(value == plain and base.__eq__(plain, value))
         except (TypeError, ValueError, OverflowError):  # pandas' NaT is a datetime whose year is NaN
             return None
         return form.pack(plain) if is_exact else None
 
-    return Form(pack, columns)
+    return form._replace(pack=pack)

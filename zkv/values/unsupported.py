@@ -15,7 +15,7 @@ from zkv.values.names import is_findable
 from zkv.values.subclasses import BASE_FORMS
 
 SEARCH_ITEMS: Final = 2000
-"""The search for a place ends after so many items, because the trial of an attribute makes this error at each write."""
+"""The search for a place ends after so many items."""
 _ADVICE: Final = (
     "The supported types are str, bytes, numbers, bool, None, dates and times, Decimal, UUID, Enum, lists, tuples, "
     "sets, dicts, dataclasses, named tuples, pydantic 2 models and numpy arrays. For other types, open the client with "
@@ -74,7 +74,8 @@ def _children_of(container: Any) -> Iterable[tuple[str, Any]]:
     if issubclass(kind, list | tuple):
         return ((f"[{index}]", item) for index, item in enumerate(container))
     if dataclasses.is_dataclass(kind):
-        return ((f".{field.name}", getattr(container, field.name, None)) for field in dataclasses.fields(kind))
+        fields = {field.name: getattr(container, field.name, None) for field in dataclasses.fields(kind)}
+        return ((f".{name}", item) for name, item in (fields | getattr(container, "__dict__", {})).items())
     if is_model(kind):
         return ((f".{name}", item) for name, item in vars(container).items())
     return ()

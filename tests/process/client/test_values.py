@@ -3,23 +3,23 @@
 from __future__ import annotations
 
 import pickle
+import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import make_dataclass
+from dataclasses import make_dataclass, replace
 from datetime import date, datetime
 from typing import Any
 
 import pytest
 
 from tests.process.client.front_ends import FrontEnd, quick_tiers_use
-from tests.process.support import STEADY
+from tests.process.support import STEADY, environment
 from tests.unit.values.test_attributes import Item, having
 from tests.unit.values.test_models import ACCOUNT, Box
 from tests.unit.values.test_types import BERLIN, Color, Point, Topic, User
 from zkv import Client, LocalCluster, PutResult, TooLarge, UsageError, WrongType, ZkvError
 from zkv.codecs import PickleCodec
-from zkv.values import losses
 
 pytestmark = pytest.mark.process
 
@@ -70,7 +70,6 @@ def test_models_work_in_structures_and_cached_functions(cluster: LocalCluster) -
 
 
 def test_cached_function_returns_what_it_has_computed(cluster: LocalCluster) -> None:
-    losses._REPORTED.clear()
     build = Box[int].model_construct
     with cluster.client(namespace="computed", timeout_s=30) as kv:
         for number, result in enumerate([having(Item(), tax=20), build(item="many"), Item([build(item="5")])]):
@@ -82,22 +81,62 @@ def test_cached_function_returns_what_it_has_computed(cluster: LocalCluster) -> 
 
 
 def test_deque_finds_an_item_whatever_its_attributes(cluster: LocalCluster) -> None:
-    losses._REPORTED.clear()
     with cluster.client(namespace="compared", timeout_s=30) as kv:
         items = kv.deque("items")
-        with pytest.warns(RuntimeWarning, match="note"):
-            items.extend([Item(), having(Item(), note=1)])
+        items.extend([Item(), having(Item(), note=1)])
         kv.transact(lambda tx: tx.deque("items").append(having(Item(), note=2)))
         assert items.count(Item()) == items.count(having(Item(), note=3)) == 3
 
 
-def test_new_field_survives_old_worker_and_is_not_defaulted_in_cache(cluster: LocalCluster, monkeypatch) -> None:
+@pytest.fixture
+def deploy(monkeypatch):
     def deploy(*fields):
         kind = make_dataclass("Mail", ["to", *fields])
         kind.__module__ = __name__
         monkeypatch.setattr(sys.modules[__name__], "Mail", kind, raising=False)
         return kind
 
+    return deploy
+
+
+def test_older_class_keeps_a_newer_field_or_its_copy_is_refused(kv: Client, deploy) -> None:
+    def redirect(mail):
+        mail.to = "eve"
+        return mail
+
+    language = ("language", str, "en")
+    kv.put("mail", deploy(language)("ada", "fr"))
+    deploy()
+    kv.put("mail", kv.get("mail"))
+    kv.update("mail", redirect)
+    with pytest.raises(UsageError, match="language"):
+        kv.update("mail", lambda mail: replace(mail, to="bob"))
+    assert deploy(language)("eve", "fr") == kv.get("mail")
+
+
+def test_mirror_raises_for_a_value_that_it_cannot_decode(cluster: LocalCluster) -> None:
+    with (
+        cluster.client(namespace="mirrored", codec=PickleCodec()) as writer,
+        cluster.client(namespace="mirrored") as kv,
+    ):
+        writer.mput({"pages": 1, "size": 2})
+        with kv.mirror("") as mirror:
+            mirror.wait_for(writer.put("pages", range(3)).version, timeout_s=30)
+            for read in (lambda: mirror.get("pages", 0), mirror.items, mirror.values, lambda: dict(mirror)):
+                with pytest.raises(WrongType, match="codec"):
+                    read()
+            assert ("pages" in mirror, len(mirror), mirror["size"]) == (True, 2, 2)
+            mirror.wait_for(writer.put("pages", 3).version, timeout_s=30)
+            assert dict(mirror) == {"pages": 3, "size": 2}
+
+
+def test_msgpack_in_pure_python_is_refused() -> None:
+    command = [sys.executable, "-c", "from zkv import Client"]
+    done = subprocess.run(command, env=environment(MSGPACK_PUREPYTHON="1"), capture_output=True, text=True, check=False)
+    assert "ImportError: zkv needs the compiled implementation of msgpack" in done.stderr
+
+
+def test_new_field_survives_old_worker_and_is_not_defaulted_in_cache(cluster: LocalCluster, deploy) -> None:
     language = ("language", str, "en")
     with cluster.client(namespace="deployment", timeout_s=30) as kv:
         jobs, latest = kv.queue("mail"), kv.cached(ttl_s=600, name="latest")(lambda: mail)

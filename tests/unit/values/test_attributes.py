@@ -1,4 +1,4 @@
-"""An object comes back with the state beyond its fields, or zkv warns."""
+"""An object comes back with the state beyond its fields, or it is refused."""
 
 import threading
 from collections import namedtuple
@@ -11,10 +11,10 @@ from typing import Generic, TypeVar
 import pytest
 from pydantic import BaseModel
 
+from zkv import TooLarge, UsageError, ZkvError
 from zkv.codecs import PickleCodec
 from zkv.text.opaque_values import DISPLAY_ENCODING
-from zkv.values import TYPED, Typed, losses, whole
-from zkv.values.stripping import without_attributes
+from zkv.values import DEPTH_LIMIT, TYPED, Typed
 
 T = TypeVar("T")
 PICKLING = Typed(PickleCodec())
@@ -52,13 +52,6 @@ class Discreet(Item):
         return vars(self) | {"note": "withheld"}
 
 
-@pytest.fixture(autouse=True)
-def no_unexpected_warning(caplog):
-    losses._REPORTED.clear()
-    yield
-    assert not caplog.get_records("call")
-
-
 def having(value, **attributes):
     for name, attribute in attributes.items():
         object.__setattr__(value, name, attribute)
@@ -86,102 +79,58 @@ def test_cached_property_and_type_arguments_do_not_change_the_bytes():
 
 @pytest.mark.parametrize("typed", [TYPED, PICKLING])
 @pytest.mark.parametrize("kind", [Item, Row, Model])
-def test_unsupported_attribute_is_omitted_with_one_warning(kind, typed):
-    value = having(kind(), note=2, guard=threading.Lock())
-    with pytest.warns(RuntimeWarning, match="attributes guard,") as caught:
-        assert read_back(value, typed).note == read_back(value, typed).note == 2
-    assert len(caught) == 1
+def test_unsupported_attribute_is_refused(kind, typed):
+    with pytest.raises(UsageError, match="lock"):
+        typed.encode(having(kind(), note=2, guard=threading.Lock()))
 
 
-def test_warning_is_logged_if_warnings_are_errors(caplog):
-    assert read_back(having(Item(), note=object())) == Item()
-    assert len(caplog.records) == 1
-    caplog.clear()
+def test_refusal_names_the_attribute():
+    with pytest.raises(UsageError, match=r"value\[0\]\.guard"):
+        TYPED.encode([having(Item(), guard=threading.Lock())])
 
 
 @pytest.mark.parametrize("kind", [Item, Row])
 @pytest.mark.parametrize("other", [TYPED, Typed(SimpleNamespace(decode=repr))])
-def test_codec_keeps_the_object_and_other_readers_get_its_fields(kind, other):
+def test_codec_keeps_the_object_and_other_readers_raise(kind, other):
     stored = PICKLING.encode(having(kind(), note=range(3)))
     assert PICKLING.decode(stored).note == range(3)
-    with pytest.warns(RuntimeWarning, match="codec"):
-        assert other.decode(stored) == kind()
+    with pytest.raises(ZkvError, match="codec"):
+        other.decode(stored)
 
 
 def test_state_that_a_class_withholds_is_not_stored():
     value = having(Discreet(), note="sesame")
     assert read_back(value, PICKLING).note == "withheld"
-    with pytest.warns(RuntimeWarning, match="note"):
-        assert b"sesame" not in TYPED.encode(value).data + PICKLING.encode(value).data
+    assert b"sesame" not in PICKLING.encode(value).data
+    with pytest.raises(UsageError, match="note"):
+        TYPED.encode(value)
+
+
+def test_codec_that_declines_the_object_gets_the_attribute():
+    ranges = Typed(SimpleNamespace(encode=lambda value: b"%d" % value.stop, decode=lambda data: range(int(data))))
+    assert read_back(having(Item(), note=range(3)), ranges).note == range(3)
 
 
 @pytest.mark.parametrize("typed", [TYPED, PICKLING])
-def test_references_to_a_parent_are_omitted(typed):
+def test_references_to_a_parent_are_refused(typed):
     root = Item([])
-    root.content += [having(Item(), parent=root, note=2) for _ in range(1000)]
-    with pytest.warns(RuntimeWarning, match="parent"):
-        assert vars(read_back(root, typed).content[-1]) == {"content": 1, "note": 2}
+    root.content += [having(Item(), parent=root) for _ in range(100)]
+    with pytest.raises(UsageError, match="contains itself"):
+        typed.encode(root)
 
 
-@pytest.mark.parametrize("step", [1, -1])
-def test_long_chain_is_omitted(step):
-    chain = [Item()]
-    for _ in range(1000):
-        chain.append(having(Item(), previous=chain[-1]))
-    with pytest.warns(RuntimeWarning, match="chain"):
-        assert read_back(chain[::step]) == chain
+def test_chain_of_attributes_is_stored_up_to_the_depth_limit():
+    last = Item()
+    for _ in range(DEPTH_LIMIT - 1):
+        last = having(Item(), previous=last)
+    assert TYPED.encode(read_back(last)) == TYPED.encode(last)
+    with pytest.raises(UsageError, match="deeper"):
+        TYPED.encode(having(Item(), previous=last))
 
 
-@pytest.mark.parametrize(("field_bytes", "note_bytes", "copies"), [(0, 2000, 1), (600, 600, 1), (0, 600, 5)])
-def test_attributes_do_not_make_a_value_too_large(monkeypatch, field_bytes, note_bytes, copies):
-    monkeypatch.setattr(whole, "LIMIT_BYTES", 1000)
-    with pytest.warns(RuntimeWarning, match="large"):
-        stored = TYPED.encode([having(Item(bytes(field_bytes)), note=bytes(note_bytes))] * copies)
-    assert stored == TYPED.encode([Item(bytes(field_bytes))] * copies)
-
-
-@dataclass(init=False)
-class Expiring:
-    """Its field can be read only so many times, like one that another thread is changing."""
-
-    content: int
-    reads_left = 0
-
-    def __getattr__(self, name):
-        if name != "content":
-            raise AttributeError(name)
-        Expiring.reads_left -= 1
-        if Expiring.reads_left < 0:
-            raise RuntimeError("the content has changed")
-        return 1
-
-
-@pytest.mark.parametrize("reads", range(3))
-def test_attribute_that_fails_during_or_after_its_trial_is_omitted(reads, monkeypatch):
-    monkeypatch.setattr(Expiring, "reads_left", reads)
-    with pytest.warns(RuntimeWarning, match="without the attributes note"):
-        assert TYPED.encode(having(Item(), note=Expiring())) == TYPED.encode(Item())
-
-
-@pytest.mark.parametrize(
-    ("kind", "typed"), [(Item, TYPED), (Frozen, TYPED), (Row, TYPED), (Model, TYPED), (Item, PICKLING)]
-)
-def test_removing_attributes_gives_the_encoding_of_the_fields(kind, typed):
-    def nested(make):
-        return {"list": [make(), 1.0, None], (1, b"key"): (Item(make()), {"*private": {".note": 1}})}
-
-    extra = {"pages": range(3)} if typed is PICKLING else {}
-    stored = typed.encode(nested(lambda: having(kind(), note=having(Item(), inner=1), **extra)))
-    with pytest.warns(RuntimeWarning, match="without the attributes note"):
-        assert without_attributes(stored) == typed.encode(nested(kind))
-
-
-@pytest.mark.parametrize("base", [str, int, dict, list, tuple])
-def test_subclass_with_attributes_is_stored_as_its_base_with_a_warning(base):
-    kind = type("Sub", (base,), {})
-    assert read_back(kind()) == base()
-    with pytest.warns(RuntimeWarning, match="note"):
-        assert read_back(having(kind(), note=2)) == base()
+def test_attributes_count_towards_the_size():
+    with pytest.raises(TooLarge):
+        TYPED.encode(having(Item(), note=bytes(2000)), 1000)
 
 
 class Key(Item):
@@ -189,14 +138,17 @@ class Key(Item):
         return vars(self).setdefault("note", 2**40)
 
 
-class Lazy(dict):
-    def items(self):
-        raise RuntimeError("not loaded")
+class Aliased(dict):
+    def __init__(self, **items):
+        super().__init__(items)
+        self.__dict__ = self
 
-    __iter__ = keys = items
 
-
-@pytest.mark.parametrize("value", [having(Key(), note=2**40), having(Item(), note=Lazy(a=1))], ids=["hash", "lazy"])
-def test_memoised_hash_and_attribute_that_raises_are_omitted(value):
-    with pytest.warns(RuntimeWarning, match="note"):
-        assert not hasattr(read_back(value), "note")
+@pytest.mark.parametrize(
+    "value",
+    [having(Key(), note=2**40), having(Item(), note=memoryview(b"")), having(Row(), count=1), Aliased(a=1)],
+    ids=["hash", "type that would change", "hidden method", "dict that is its own attributes"],
+)
+def test_attribute_that_would_come_back_wrong_is_refused(value):
+    with pytest.raises(UsageError):
+        TYPED.encode(value)

@@ -1,15 +1,15 @@
 """One version of a program reads the values of another."""
 
+import copy
 import re
 import sys
 from types import ModuleType, SimpleNamespace
 
 import pytest
 
-from zkv import ZkvError
-from zkv.client.recipes.cache_keys import digest_of_value
+from zkv import UsageError, ZkvError
 from zkv.codecs import PickleCodec
-from zkv.values import TYPED, Typed
+from zkv.values import TYPED, Typed, unknown
 from zkv.values.evolution import decode_without_defaults
 from zkv.values.models.state import encode_as_computed
 
@@ -57,11 +57,13 @@ def test_fields_are_matched_by_name_and_new_ones_get_defaults(deploy, old, new):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_old_class_ignores_new_field_of_new_type_and_does_not_write_it(deploy, kind):
+def test_old_class_reads_beside_new_field_of_new_type_but_cannot_store_it(deploy, kind):
     new = deploy(f"class Speed(enum.Enum): FAST = 1\n{kind} to: str; speed: Speed = Speed.FAST")
     stored = encode({(1, 2): [new(to="ada"), {3}, []]})
     old = deploy(f"{kind} to: str")
-    assert encode(decode(stored)) == encode({(1, 2): [old(to="ada"), {3}, []]})
+    assert decode(stored) == {(1, 2): [old(to="ada"), {3}, []]}
+    with pytest.raises(UsageError, match="field speed"):
+        encode(decode(stored))
     deploy(f"{kind} to: str; speed: object = None")
     with pytest.raises(ZkvError, match="Speed"):
         decode(stored)
@@ -182,18 +184,19 @@ def test_model_has_fixed_bytes(deploy):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_only_a_renamed_field_warns_and_only_once(deploy, kind, recwarn):
+def test_only_a_renamed_field_is_refused(deploy, kind):
     stored = encode(deploy(f"{MODEL} to: str; size: int = 1")(to="ada"))
     for fields in ("to: str", "to: str; size: int; language: str = 'en'"):
         deploy(f"{kind} {fields}")
         decode(stored)
     deploy(f"{MODEL} size: int; target: str = Field('', validation_alias='to')")
     decode(stored)
-    assert not recwarn
     deploy(f"{kind} to: str; length: int = 0")
-    with pytest.warns(RuntimeWarning, match="size.*length") as caught:
-        assert decode(stored).length == decode(stored).length == 0
-    assert len(caught) == 1
+    with pytest.raises(ZkvError, match=r"size.*length"):
+        decode(stored)
+    mail = deploy(f"{kind} to: str; length: int = 0; __removed_fields__ = ('size',)")
+    assert decode(stored) == mail(to="ada")
+    assert b"size" not in encode(decode(stored)).data
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -228,47 +231,77 @@ def test_unchecked_field_has_fixed_bytes_and_the_others_are_checked(deploy):
 SPEED = "class Speed(enum.Enum): FAST = 1\n"
 
 
-@pytest.mark.parametrize(
-    "reader", [f"{DATACLASS} to: str", f"{SPEED}{KINDS[1]} to: str", f"{SPEED}{DATACLASS} to: str; speed = lambda _: 1"]
-)
-def test_attribute_without_its_class_or_a_place_is_skipped_with_a_warning(deploy, reader):
+def test_attribute_without_its_class_is_refused(deploy):
     mail = deploy(f"{SPEED}{DATACLASS} to: str")("ada")
     mail.speed = sys.modules["post"].Speed.FAST
     stored = encode(mail)
-    with pytest.warns(RuntimeWarning, match="speed"):
-        assert deploy(reader)(to="ada") == decode(stored)
+    deploy(f"{DATACLASS} to: str")
+    with pytest.raises(ZkvError, match="Speed"):
+        decode(stored)
+
+
+@pytest.mark.parametrize("reader", [f"{KINDS[1]} to: str", f"{DATACLASS} to: str; speed = lambda _: 1"])
+def test_attribute_without_a_place_is_stored_again(deploy, reader):
+    mail = deploy(f"{DATACLASS} to: str")("ada")
+    mail.speed = 3
+    stored = encode(mail)
+    assert deploy(reader)(to="ada") == decode(stored)
+    assert encode(decode(stored)) == stored
+
+
+@pytest.mark.parametrize("new", KINDS)
+@pytest.mark.parametrize("old", KINDS)
+def test_older_class_stores_a_newer_field_again_and_only_with_that_object(deploy, old, new):
+    source = f"{new} to: str; speed: int = 1; limit: int = None"
+    stored = encode(deploy(source)(to="ada", speed=2))
+    mail = deploy(f"{old} to: str")
+    read = decode(stored)
+    assert read == mail(to="ada")
+    stored = encode([read, mail(to="eve")])
+    assert [deploy(source)(to="ada", speed=2), sys.modules["post"].Mail(to="eve")] == decode(stored)
+
+
+@pytest.mark.parametrize("old", [f"{MODEL} pass", f"{DATACLASS} pass"])
+def test_older_class_keeps_private_and_extra_fields(deploy, old):
+    source = "class Mail(BaseModel, extra='allow'): _tries: int = 1"
+    mail = deploy(source)(speed=2)
+    mail._tries = 3
+    stored = encode(mail)
+    deploy(old)
+    stored = encode(copy.deepcopy(decode(stored)))
+    deploy(source)
+    assert (decode(stored).speed, decode(stored)._tries) == (2, 3)
+
+
+def test_copy_of_a_model_keeps_a_newer_field_and_does_not_show_it(deploy):
+    stored = encode(deploy(f"{MODEL} to: str; speed: int = 1")(to="ada", speed=2))
+    deploy("class Mail(BaseModel, extra='forbid', validate_assignment=True): to: str")
+    changed = decode(stored).model_copy(update={"to": "bob"})
+    changed.to = "eve"
+    assert changed.model_dump() == dict(changed) == {"to": "eve"}
+    stored = encode(changed)
+    assert deploy(f"{MODEL} to: str; speed: int = 1")(to="eve", speed=2) == decode(stored)
+
+
+def test_objects_without_a_dict_are_held_only_while_the_program_has_them(deploy):
+    stored = encode(deploy(f"{KINDS[2]} to: str; speed: int = 1")("ada", 2))
+    deploy(f"{KINDS[2]} to: str")
+    first = decode(stored)
+    for _ in range(10 * unknown.SWEEP_FROM):
+        decode(stored)
+    assert len(unknown.HELD) <= unknown.SWEEP_FROM
+    assert encode(first) == stored
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("field", ["speed: int = 1", "speed: Speed = Speed.FAST"])
-def test_class_that_has_ignored_a_field_warns_once_when_it_is_stored(deploy, kind, field, recwarn):
-    stored = encode(deploy(f"{SPEED}{kind} to: str; {field}")(to="ada"))
-    mail = deploy(f"{kind} to: str")
-    encode(mail(to="ada"))
-    read = decode(stored)
-    digest_of_value(read)
-    assert not recwarn
-    with pytest.warns(RuntimeWarning, match="speed"):
-        encode({"out": [mail(to=read.to)]})
-    encode(decode(stored))
-    assert not recwarn
-
-
-@pytest.mark.parametrize("new", [f"{MODEL} _speed: int = 1", "class Mail(BaseModel, extra='allow'): pass"])
-def test_model_warns_before_it_erases_a_private_or_extra_field(deploy, new):
-    stored = encode(deploy(new)(speed=1))
-    deploy(f"{MODEL} pass")
-    with pytest.warns(RuntimeWarning, match="speed"):
-        encode(decode(stored))
-
-
-def test_no_warning_if_the_field_is_kept_or_belongs_to_a_cached_result(deploy, recwarn):
-    stored = encode(deploy(f"{MODEL} to: str; speed: int = 1")(to="ada"))
-    deploy("class Mail(BaseModel, extra='allow'): to: str")
-    encode(decode(stored))
-    deploy(f"{MODEL} to: str")
-    encode(decode_without_defaults(decode, stored))
-    assert not recwarn
+def test_only_a_new_object_in_place_of_one_with_a_newer_field_is_refused(deploy, kind):
+    stored = encode([deploy(f"{kind} to: str; speed: int = 1")(to="ada")])
+    new = deploy(f"{kind} to: str")(to="eve")
+    (read,) = decode(stored)
+    for harmless in ([read], [read, new], [], None):
+        unknown.check_replacement(stored, encode(harmless))
+    with pytest.raises(UsageError, match="field speed"):
+        unknown.check_replacement(stored, encode([new]))
 
 
 TABLE = """
@@ -308,3 +341,22 @@ def test_validator_of_a_row_does_not_run_again_when_the_row_is_read(deploy, type
     assert row.to == "<ada>"
     row.to = "eve"
     assert row.to == "<eve>"
+
+
+RELATED_ROWS = """
+from sqlalchemy import ForeignKey, orm
+class Base(orm.MappedAsDataclass, orm.DeclarativeBase): pass
+class Part(Base):
+    __tablename__ = "part"
+    id: orm.Mapped[int] = orm.mapped_column(ForeignKey("mail.id"), primary_key=True)
+class Mail(Base):
+    __tablename__ = "mail"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    parts: orm.Mapped[list[Part]] = orm.relationship()
+"""
+
+
+def test_row_of_sqlalchemy_keeps_a_relationship_that_is_a_field(deploy):
+    pytest.importorskip("sqlalchemy", minversion="2")
+    mail = deploy(RELATED_ROWS)(1, [sys.modules["post"].Part(1)])
+    assert decode(encode(mail)) == mail

@@ -1,16 +1,20 @@
-"""Values of subclasses are stored as their base types."""
+"""Values of subclasses come back with their class, or are refused. `test_round_trip.py` has the ordinary ones."""
 
 import collections
 import datetime as dt
 import decimal
+import time
 import uuid
 
+import msgpack
 import pytest
 
+from zkv import StreamId
 from zkv.codecs import PickleCodec
-from zkv.errors import UsageError
+from zkv.errors import UsageError, ZkvError
+from zkv.text.opaque_values import DISPLAY_ENCODING
 from zkv.values import DEPTH_LIMIT, Typed
-from zkv.values.forms import FORMS
+from zkv.values.forms import FORMS, packed_record
 
 
 class Declining:
@@ -58,11 +62,70 @@ PAIRS = [
 ]
 
 
-@WITH_AND_WITHOUT_CODEC
+@pytest.mark.parametrize("codec", [None, Declining()])
 @pytest.mark.parametrize(("value", "base"), PAIRS, ids=[type(base).__name__ for _, base in PAIRS])
-def test_subclass_is_encoded_exactly_as_its_base_value(typed, value, base):
+def test_encoding_for_cache_keys_is_that_of_the_base_value(codec, value, base):
+    typed = Typed(codec, stores=False)
     assert typed.encode(value) == typed.encode(base)
     assert typed.encode_column([{"in": (value,)}]) == typed.encode_column([{"in": (base,)}])
+
+
+def test_defaultdict_has_fixed_bytes_and_is_displayed_as_a_dict():
+    stored = Typed().encode(collections.defaultdict(list, a=1))
+    assert stored == (1, b"\x93\xc7\x26\x06collections:defaultdict *base *factory\x81\xa1a\x01\xadbuiltins:list")
+    assert repr(DISPLAY_ENCODING.decode(stored)) == "{'a': 1}"
+
+
+def test_stream_ids_still_compare_as_numbers():
+    first, second = Typed().decode(Typed().encode([StreamId("5-9"), StreamId("5-10")]))
+    assert first < second
+
+
+class Bounded(collections.OrderedDict):
+    def __new__(cls, limit):
+        return super().__new__(cls)
+
+    def __init__(self, limit):
+        self.limit = limit
+
+    def __setitem__(self, key, value):
+        assert len(self) < self.limit
+        super().__setitem__(key, value)
+
+
+def test_reader_calls_no_method_of_the_subclass():
+    value = Bounded(1)
+    value["a"] = 1
+    read = Typed().decode(Typed().encode(value))
+    assert (type(read), read, read.limit) == (Bounded, {"a": 1}, 1)
+
+
+@WITH_AND_WITHOUT_CODEC
+@pytest.mark.parametrize(
+    ("value", "advice"),
+    [
+        (sub(str)("a"), "str"),
+        (sub(list)(), "list"),
+        (collections.defaultdict(lambda: 1), "dict"),
+        (time.gmtime(), "tuple"),
+    ],
+)
+def test_subclass_that_a_reader_could_not_build_is_refused(typed, value, advice):
+    with pytest.raises(UsageError, match=f"convert it to a plain {advice}"):
+        typed.encode(value)
+
+
+@pytest.mark.parametrize(
+    ("head", "fields"),
+    [
+        ("collections:defaultdict *base *factory", [{}, "builtins:print"]),
+        ("collections:Counter *base", ["text"]),
+        ("builtins:range *base", [3]),
+    ],
+)
+def test_record_that_does_not_fit_its_class_raises(head, fields):
+    with pytest.raises(ZkvError, match="cannot decode"):
+        Typed().decode(msgpack.ExtType(1, msgpack.packb(packed_record(head, fields))))
 
 
 def test_codec_that_takes_a_subclass_keeps_its_type():
@@ -83,14 +146,10 @@ def test_subclass_that_is_cyclic_too_deep_or_holds_a_foreign_value_is_refused(ty
 
 
 @WITH_AND_WITHOUT_CODEC
-def test_subclass_that_would_be_an_unhashable_key_is_refused(typed):
+def test_hashable_dict_can_be_a_key(typed):
     for value in ({FrozenDict(): 1}, {(1, FrozenDict())}, [collections.OrderedDict({FrozenDict(): 1})]):
-        with pytest.raises(UsageError):
-            typed.encode(value)
-
-
-def test_hashable_dict_is_accepted_as_a_value():
-    assert Typed().encode({"a": FrozenDict(b=1)}) == Typed().encode({"a": {"b": 1}})
+        assert typed.decode(typed.encode(value)) == value
+        assert len(DISPLAY_ENCODING.decode(typed.encode(value))) == 1
 
 
 def test_subclass_that_differs_from_its_base_value_is_refused():

@@ -176,15 +176,15 @@ def test_arbitrary_times_and_numbers_round_trip(
     assert repr(over_the_wire(complex_)) == repr(complex_)
 
 
-def test_zone_without_key_is_stored_as_offset() -> None:
+def test_zone_without_key_is_refused() -> None:
     with open(next(path for path in _zone_files("Europe/Berlin")), "rb") as file:
         zone = ZoneInfo.from_file(file)
     moment = datetime(2026, 7, 1, tzinfo=zone)
-    assert over_the_wire(moment) == moment
-    assert over_the_wire(moment).tzinfo == timezone(timedelta(hours=2))
+    with pytest.raises(UsageError, match="rules"):
+        encode(moment)
 
 
-def test_subclass_of_plain_type_decodes_as_base_type() -> None:
+def test_subclass_of_plain_type_keeps_its_type() -> None:
     for value, plain in (
         (Name("x"), "x"),
         (Count(7), 7),
@@ -194,7 +194,7 @@ def test_subclass_of_plain_type_decodes_as_base_type() -> None:
         (bytearray(b"x"), b"x"),
     ):
         for back in (over_the_wire(value), over_the_wire([value])[0]):
-            assert type(back) is type(plain)
+            assert type(back) is type(value)
             assert back == plain
     assert over_the_wire({Name("x"): Name("y")}) == {"x": "y"}
 

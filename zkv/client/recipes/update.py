@@ -15,6 +15,7 @@ from zkv.core.durations import Duration
 from zkv.errors import UsageError
 from zkv.values import Encoding
 from zkv.values.codes import short
+from zkv.values.unknown import check_replacement
 
 if TYPE_CHECKING:
     from zkv.client import signatures
@@ -70,7 +71,9 @@ class UpdateOperations:
         def compute(stored: Any) -> tuple[Any, Any]:
             old = _copy_default(default) if stored is None else self._codec.decode(stored)
             value = function(old)
-            return value, self._codec.encode(value)
+            encoded = self._codec.encode(value)
+            check_replacement(stored, encoded)
+            return value, encoded
 
         def steps() -> Generator[Step, Any, Any]:
             return (yield from UpdateAttempts(self, checked, compute, ttl_ms, level, limit_ms).run())

@@ -118,7 +118,7 @@ def wrapped(value: Any, depth: int = 0) -> Any:
         return value
     if depth > DEPTH_LIMIT:
         raise too_deep()
-    if isinstance(value, dict):
+    if kind is dict:
         pairs = list(value.items())
         new_pairs = [wrapped(pair, depth) for pair in pairs]
         return value if all(map(is_, pairs, new_pairs)) else dict(new_pairs)

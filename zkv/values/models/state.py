@@ -8,18 +8,21 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Collection
 from contextvars import ContextVar, copy_context
 from enum import Enum
+from operator import is_
 from typing import Any, Final
 
 from zkv.errors import UsageError, ZkvError
-from zkv.values.attributes import PREFIX, ROW_STATE, new_object
+from zkv.values.attributes import ROW_STATE, new_object
 from zkv.values.codes import name_of
-from zkv.values.evolution import check_change, note_ignored, warn_of_renaming
+from zkv.values.evolution import check_change, check_renaming
 from zkv.values.models.field_types import wrapped
 from zkv.values.models.validation import validators_of
 from zkv.values.names import SCRIPT, is_findable, stored_name
+from zkv.values.unknown import Unreadable
 
 UNSET: Final = "*unset"
 EXTRA: Final = "*extra"
@@ -37,7 +40,7 @@ class IncompleteModel(UsageError):
 
 
 def encode_as_computed(encode: Callable[[Any], Any], value: Any) -> Any:
-    """Return `encode(value)`, but keep the fields of models that validation would reject or convert as they are."""
+    """Return `encode(value)`, but accept the fields of models that validation would reject."""
     context = copy_context()
     context.run(_KEEPS_INVALID.set, True)
     return context.run(encode, value)
@@ -81,29 +84,57 @@ def record_of(model: Any) -> tuple[str, list[Any]]:
     kind: type = type(model)
     fields = fields_of(model)
     unset = fields.get(UNSET, ())
-    if not _KEEPS_INVALID.get():
-        try:
-            _validated(kind, vars(model), unset)
-        except ValueError as error:
+    state = vars(model)
+    try:
+        valid = _validated(kind, state, unset)
+        # A reader must not convert a field that holds another type than its annotation, such as a Counter for a dict.
+        unchecked = [
+            name for name, value in valid.items() if value is not state[name] and not _is_same(value, state[name])
+        ]
+    except ValueError as error:
+        if not _KEEPS_INVALID.get():
             raise UsageError(f"cannot store a {name_of(kind)}: {error}") from None
-    elif unchecked := [name for name in validators_of(kind) if name not in unset and not _is_valid(model, name)]:
+        unchecked = [name for name in validators_of(kind) if not _is_valid(model, name, unset)]
+    if unchecked:
         fields[PRIVATE] = fields.get(PRIVATE, {}) | {UNCHECKED: unchecked}
     return " ".join((stored_name(_origin(kind)), *fields)), list(fields.values())
 
 
-def _is_valid(model: Any, name: str) -> bool:
-    """Return whether validation leaves the field as it is."""
-    kind: type = type(model)
+def _is_valid(model: Any, name: str, unset: Any) -> bool:
+    """Return whether a reader's validation leaves the field as it is."""
     value = vars(model)[name]
     try:
-        valid = validators_of(kind)[name](value)
-        return valid is value or (type(valid) is type(value) and bool(valid == value))
+        return _is_same(_validated(type(model), {name: value}, unset)[name], value)
     except ValueError:
         return False
 
 
-def model_from(kind: Any, stored: dict[str, Any]) -> Any:
-    """Return the model with the `stored` fields. Raise ZkvError if they do not fit today's class."""
+def _is_same(valid: Any, value: Any) -> bool:
+    """Return whether validation has changed neither a value nor a type, at any level."""
+    if valid is value:
+        return True
+    if type(valid) is not type(value):
+        return False
+    if isinstance(value, (list, tuple, deque)):
+        return _are_same(valid, value)
+    if isinstance(value, dict):
+        if getattr(valid, "default_factory", None) is not getattr(value, "default_factory", None):
+            return False
+        return _are_same(valid, value) and _are_same(valid.values(), value.values())
+    if isinstance(value, set | frozenset):
+        originals = {item: item for item in value}
+        return valid == value and all(_is_same(item, originals[item]) for item in valid)
+    return bool(valid == value)
+
+
+def _are_same(valid: Collection[Any], items: Collection[Any]) -> bool:
+    if len(valid) != len(items):
+        return False
+    return all(map(is_, valid, items)) or all(map(_is_same, valid, items))  # the first loop runs in C
+
+
+def model_from(kind: Any, stored: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+    """Return the model, and the part of the record that its class lacks. Raise ZkvError if the fields do not fit."""
     unset = stored.pop(UNSET, ())
     extra = stored.pop(EXTRA, {})
     private = stored.pop(PRIVATE, {})
@@ -111,18 +142,22 @@ def model_from(kind: Any, stored: dict[str, Any]) -> Any:
     if arguments:
         kind = next((known for known in kind.__subclasses__() if _arguments(known) == arguments), kind)
     validators_of(kind)  # completes the fields of a class with forward references
+    rest: dict[str, Any] = {}
     if stored.keys() != kind.model_fields.keys():
-        stored, extra = _matched(kind, stored, extra)
+        stored, rest, extra = _matched(kind, stored, extra)
     try:
         values = _with_defaults(kind, _validated(kind, stored, unset, private.get(UNCHECKED, ())))
     except ValueError as error:
         raise ZkvError(f"cannot decode a {name_of(kind)}: {error}; read it with the class that stored it") from None
-    if kind.model_config.get("extra") != "allow":
-        note_ignored(kind, extra)
+    if kind.model_config.get("extra") == "allow":
+        extra |= {name: rest.pop(name) for name in list(rest) if rest[name] is not Unreadable.FIELD}
+    else:
+        if extra:
+            rest[EXTRA] = extra
         extra = None
-    if private:
-        unknown = private.keys() - {UNCHECKED, *kind.__private_attributes__}
-        note_ignored(kind, [name for name in unknown if not name.startswith(PREFIX)])
+    if rest or private:
+        rest[UNSET] = unset
+        rest[PRIVATE] = {name: item for name, item in private.items() if name not in kind.__private_attributes__}
     model = new_object(kind)
     state = {
         "__dict__": values | vars(model),
@@ -134,7 +169,7 @@ def model_from(kind: Any, stored: dict[str, Any]) -> Any:
         # A RootModel has None as a class attribute, and setting that would add it to the fields.
         if part is not None or getattr(kind, name) is not None:
             object.__setattr__(model, name, part)
-    return model
+    return model, rest
 
 
 def default_of(field: Any, earlier: dict[str, Any]) -> Any:
@@ -157,8 +192,8 @@ def _names(name: str, field: Any) -> list[str]:
     return [name, *(alias for alias in aliases if isinstance(alias, str))]
 
 
-def _matched(kind: Any, stored: dict[str, Any], extra: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Divide what another version of the class has stored into today's fields and the rest."""
+def _matched(kind: Any, stored: dict[str, Any], extra: dict[str, Any]) -> tuple[dict[str, Any], ...]:
+    """Divide what another version of the class has stored into today's fields, other fields and the extra ones."""
     fields = kind.model_fields
     rest = extra | stored
     found = {name: rest.pop(name) for name in fields if name in stored}
@@ -167,15 +202,16 @@ def _matched(kind: Any, stored: dict[str, Any], extra: dict[str, Any]) -> tuple[
             if name not in found and alias in rest:
                 found[name] = rest.pop(alias)
     check_change(kind, stored, fields, [name for name in fields if name not in found and fields[name].is_required()])
-    warn_of_renaming(kind, rest.keys() & stored.keys(), [name for name in fields if name not in found])
-    return found, rest
+    unknown = {name: rest.pop(name) for name in stored if name in rest}
+    check_renaming(kind, unknown, [name for name in fields if name not in found])
+    return found, unknown, rest
 
 
 def _validated(kind: Any, values: dict[str, Any], unset: Any, unchecked: Any = ()) -> dict[str, Any]:
     """Return the values as the types of their fields. Raise ValueError, without the value, if one is invalid.
 
     pydantic does not validate defaults, so an unset field may hold anything, as in `limit: int = None`. It is converted
-    only if it is a dict, which may stand for a subclass such as defaultdict.
+    only if it is a dict, which stands for a subclass such as defaultdict in data that has no `*base` records.
     """
     valid = dict(values)
     for name, validate in validators_of(kind).items():

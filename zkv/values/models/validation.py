@@ -38,7 +38,7 @@ _KEPT_CODE: Final = (
 _DROPPED_KEYS: Final = frozenset(
     ("ref", "metadata", "serialization", "now_op", "missing", "strict", "strip_whitespace")
 )
-"""Strict mode is meant for input. It would reject an OrderedDict, which is stored as a dict."""
+"""Strict mode is meant for input. It would reject the dict that stands for an OrderedDict in data without `*base`."""
 _CONFIG: Final = {
     **dict.fromkeys(("strict", "str_strip_whitespace", "str_to_lower", "str_to_upper"), False),
     "hide_input_in_errors": True,
