@@ -47,6 +47,7 @@ class Map(MutableMapping[K, V]):
             raise UsageError(f"a Map requires a blocking Client, not {client!r}")
         if not isinstance(prefix, str | tuple) or not prefix:
             raise UsageError(f'the prefix of a Map must be a non-empty str such as "user:", or a tuple, not {prefix!r}')
+        checked_prefix(prefix)  # otherwise it could store keys that it cannot list
         self.client = client
         self._key_type: type = str if isinstance(prefix, str) else tuple
         self.prefix: Any = prefix

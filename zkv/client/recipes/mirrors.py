@@ -14,12 +14,13 @@ from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple, Self
 
+from zkv.client.arguments import plain_number
 from zkv.client.plans import Awaiting, Blocking, FullClient, Pause, Step, bind_operations, operation
 from zkv.client.recipes.background import repeat
 from zkv.client.recipes.change_feed import ChangeFeed, Changes
 from zkv.client.recipes.forks import PerProcess, Process, this_process
 from zkv.client.recipes.waits import checked_wait_s
-from zkv.client.results import V_co
+from zkv.client.results import UNKNOWN_VERSION, V_co
 from zkv.client.translate import listed_values
 from zkv.core.durations import Duration, seconds
 from zkv.errors import AccessDenied, ClosedError, TimedOut, UsageError, ZkvError
@@ -126,8 +127,11 @@ class MirrorOperations(Mapping[str, V_co]):
         ...     config["color"]
         'green'
         """
+        version = plain_number(version)
         if type(version) is not int:
             raise UsageError(f"version must be the `version` of a write's result, not {version!r}")
+        if version == UNKNOWN_VERSION:
+            key = None  # no version of the key shows that the write has arrived
         limit_s = checked_wait_s(seconds(timeout_s), self._client.timeout_s)
         began_s = now_s()
         self._ensure_running()
