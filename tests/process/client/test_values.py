@@ -114,6 +114,18 @@ def test_older_class_keeps_a_newer_field_or_its_copy_is_refused(kv: Client, depl
     assert deploy(language)("eve", "fr") == kv.get("mail")
 
 
+def test_transaction_refuses_only_a_copy_that_would_erase_a_newer_field(cluster: LocalCluster, deploy) -> None:
+    language = ("language", str, "en")
+    with cluster.client(namespace="copies", timeout_s=30) as kv:
+        kv.put("mail", deploy(language)("ada", "fr"))
+        deploy()
+        kv.transact(lambda tx: tx.put("other", replace(tx.get("mail"), to="bob")))
+        kv.transact(lambda tx: tx.put("mail", tx.get("mail")))
+        with pytest.raises(UsageError, match="language"):
+            kv.transact(lambda tx: tx.put("mail", replace(tx.get("mail"), to="bob")))
+        assert deploy(language)("ada", "fr") == kv.get("mail")
+
+
 def test_mirror_raises_for_a_value_that_it_cannot_decode(cluster: LocalCluster) -> None:
     with (
         cluster.client(namespace="mirrored", codec=PickleCodec()) as writer,
