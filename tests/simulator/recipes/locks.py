@@ -56,9 +56,10 @@ class Locks:
     def _check_exclusion(self) -> None:
         for lock, host in self._holders.items():
             newest = max(self._tokens[lock.name])
-            if lock.token != newest and self._has_accurate_clocks(lock):
-                is_held = host.evaluate(partial(getattr, lock, "held"))
-                self._require(not is_held, f"{host.pid} holds the token {lock.token}, but {newest} exists")
+            lease = lock._state.lease  # `token` and `held` would hide it from a task that has used the object before
+            if lease is not None and lease.token != newest and self._has_accurate_clocks(lock):
+                is_held = host.evaluate(partial(getattr, lease, "is_valid"))
+                self._require(not is_held, f"{host.pid} holds the token {lease.token}, but {newest} exists")
 
     async def _acquire(self, lock: AsyncLock, timeout_s: float) -> None:
         tokens = self._tokens[lock.name]
@@ -152,7 +153,10 @@ class Locks:
         valid_until_s = lock._state.lease.until_s
         await asyncio.sleep(RENEW_AFTER_S + self._rng.uniform(0, 2 * TICK_S))
         self._require(lock.held or now_s() >= valid_until_s, f"{lock} has expired early")
-        await self._release(lock)
+        try:
+            await self._release(lock)
+        except LockLost:
+            self._require(False, f"{lock} was lost, although nobody has competed for it")  # unless its shard was lost
         await self._acquire(part.kv.lock(lock.name, 0.1), part.timeout_s)
 
     async def lose_reply(self) -> None:
