@@ -47,8 +47,8 @@ class _DetailEncoder(Typed):
 
 
 # Attributes are details, so neither encoding has them.
-_FIELDS: Final = Typed(on_attributes=lambda value, attributes, packed: packed, stores=False)
-_DETAILS: Final = _DetailEncoder(on_attributes=lambda value, attributes, packed: packed, stores=False)
+_FIELDS: Final = Typed(stores=False)
+_DETAILS: Final = _DetailEncoder(stores=False)
 
 
 def digest_of_arguments(arguments: Mapping[str, Any]) -> str:

@@ -26,7 +26,6 @@ from zkv.core import operations
 from zkv.core.durations import Duration
 from zkv.errors import OutOfMemory, TimedOut, TooLarge, Unavailable, UsageError, ZkvError
 from zkv.values.evolution import decode_without_defaults
-from zkv.values.losses import warn_once
 from zkv.values.models.state import IncompleteModel, encode_as_computed
 
 P = ParamSpec("P")
@@ -163,16 +162,12 @@ class _CachedCall:
                 if result is not _MISSING and (yield from self._renew_steps()):
                     stored = encode_as_computed(self._client._codec.encode, result)
                     stored_ttl_ms = self._ttl_ms + self._stale_ms
-                    if type(result) is not str and isinstance(stored, str):
-                        raise UsageError(
-                            f"cannot cache a {type(result).__name__}, which would be read back as a str: return a str"
-                        )
                     (reply,) = yield from self._request_steps((operations.PUT,), self._key, stored, stored_ttl_ms)
                     written = reply.version
             except (OutOfMemory, TooLarge) as error:
                 warnings.warn(f"could not cache the result: {type(error).__name__}", RuntimeWarning, stacklevel=5)
             except IncompleteModel as error:
-                warn_once(type(result), str(error), f"could not cache the result: {error}")
+                warnings.warn(f"could not cache the result: {error}", RuntimeWarning, stacklevel=5)
             except UsageError as error:
                 encode_error = error
             (claim,) = yield from self._request_steps((operations.GET,), self._claim)
