@@ -45,7 +45,7 @@ from concurrent.futures import ThreadPoolExecutor
 from zkv import Client
 
 with Client() as kv, ThreadPoolExecutor(4) as threads:
-    @kv.cached(ttl_s=60, stale_s=600)
+    @kv.cached(ttl_s=60, stale_s=600, name="report")
     def report(day):
         return kv.incr("reports")
 
