@@ -124,6 +124,20 @@ def test_follower_learns_that_a_copy_has_replaced_an_entry_that_it_has_not_read(
         follower.poll(30)
 
 
+def test_resumed_follower_learns_that_a_copy_has_undone_its_entries(kv, tools):
+    stream = kv.stream("s")
+    copied = stream.add("copied")
+    tools[0]()
+    undone, _ = stream.add_many(["read", "missed"])
+    tools[1]()
+    with pytest.raises(EntriesLost):
+        stream.follow(undone).poll(0)
+    assert stream.add("next") > undone
+    with pytest.raises(EntriesLost):
+        stream.follow(undone).poll(0)
+    assert first_after(stream, copied) == "next"
+
+
 def test_writer_during_a_copy_adds_to_the_old_stream_and_then_to_the_new_one(kv, tools, monkeypatch):
     add_numbers(kv.stream("s"), range(1, 1201))
     tools[0]()

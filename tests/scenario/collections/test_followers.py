@@ -3,8 +3,10 @@
 import pytest
 
 from tests.scenario.collection_calls import C, call, results_of_series, send_series
-from tests.scenario.collections.test_streams import Reader, fail_over, kv, names_in_s  # noqa: F401
+from tests.scenario.collections.test_streams import fail_over, kv, names_in_s  # noqa: F401
 from zkv import EntriesLost
+from zkv.client.streams.followers import FollowerOperations
+from zkv.core.node.collections.stream_ends import LISTED
 from zkv.core.node.storage import followed_streams
 from zkv.core.protocol.streams import ZERO_ID, pack_id
 
@@ -91,10 +93,9 @@ def test_rule_54_primary_that_returns_does_not_trust_its_notes(kv):
     assert is_lost(kv, follower)
 
 
-@pytest.mark.parametrize("cause", ["failover", "many followers", "old cluster"])
+@pytest.mark.parametrize("cause", ["failover", "many followers"])
 def test_rule_54_follower_without_a_note_reports_a_forgotten_stream(kv, cause, monkeypatch):
     monkeypatch.setattr(followed_streams, "NAMES", 2)
-    monkeypatch.setattr(Reader, "_knows_feature", lambda self, name: cause != "old cluster")
     follower = kv.follow()
     for name in names_in_s(2 if cause == "many followers" else 0):
         kv.follow(name=name)
@@ -131,3 +132,83 @@ def test_rule_54_follower_notices_that_trimmed_ids_are_assigned_again(kv):
     call(kv.bench, "stream.set_last", pack_id(1, 0), None, ZERO_ID)
     kv.stream().add_many(["missed", "next"], ids=["2-0", "6-0"])
     assert is_lost(kv, follower)
+
+
+# --- without a note ---------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("successor", [None, "assigned", "1-0", "9-0"])
+@pytest.mark.parametrize("is_forgotten", [False, True])
+@pytest.mark.parametrize("predecessor", [None, "5-0"])
+def test_rule_54_follower_without_a_note_reports_a_stream_with_chosen_ids(kv, predecessor, is_forgotten, successor):
+    if predecessor:
+        kv.stream().add("old", id=predecessor)
+        kv.stream().clear()
+    kv.bench.advance(50)
+    follower = kv.follow()
+    kv.stream().add("missed", id="5-0")
+    kv.stream().clear()
+    kv.bench.advance(50)
+    for name in names_in_s(LISTED + 1 if is_forgotten else 0):
+        kv.stream(name).add("other", id="1-0")
+        kv.stream(name).clear()
+    kv.bench.advance(50)
+    if successor:
+        kv.stream().add("next", id=None if successor == "assigned" else successor)
+    fail_over(kv.bench)
+    assert is_lost(kv, follower)
+
+
+@pytest.mark.parametrize("entry_id", [None, "5-0"])
+@pytest.mark.parametrize("state", ["missing", "has a group", "has entries", "trimmed"])
+def test_follower_continues_through_a_failover(kv, state, entry_id):
+    if state == "has a group":
+        kv.crowd()
+        call(kv.bench, "group.create", b"g", None, -1, True)
+    elif state != "missing":
+        kv.stream(maxlen=0 if state == "trimmed" else None).add("old", id="1-0")
+    follower = kv.follow()
+    fail_over(kv.bench)
+    kv.stream().add("next", id=entry_id)
+    assert kv.poll(follower) == "next"
+
+
+# --- resuming from an id ----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_forgotten", [False, True])
+@pytest.mark.parametrize("successor", [[], ["9-0"], ["1-0"], ["1-0", "9-0"]], ids=str)
+def test_rule_54_resumed_follower_reports_a_deleted_stream_with_chosen_ids(kv, successor, is_forgotten):
+    kv.stream().add_many(["read", "missed"], ids=["3-0", "4-0"])
+    kv.stream().clear()
+    if is_forgotten:
+        delete_and_forget(kv)
+    kv.stream().add_many(successor, ids=successor)
+    error = kv.poll(kv.follow("3-0"))
+    assert isinstance(error, EntriesLost)
+    assert kv.poll(kv.follow(error.resume_after)) == (successor[0] if successor else None)
+
+
+def test_rule_54_resumed_follower_reports_an_id_that_its_stream_has_not_had(kv):
+    assert is_lost(kv, kv.follow("5-0"))
+    kv.stream().add_many("abc", ids=["2-0", "4-0", "6-0"])
+    assert all(is_lost(kv, kv.follow(after)) for after in ("1-0", "3-0", "7-0"))
+    assert [kv.poll(kv.follow(after)) for after in ("0-0", "2-0", "4-0", "6-0")] == ["a", "b", "c", None]
+
+
+def test_follower_starts_at_any_time(kv):
+    kv.stream().add_many("abc", ids=["2-0", "4-0", "6-0"])
+    assert [kv.poll(kv.follow(after)) for after in ("1", "3", "7")] == ["a", "b", None]
+
+
+def test_follower_resumes_after_an_entry_that_was_discarded_or_trimmed(kv):
+    ids = kv.stream().add_many("abcd")
+    kv.stream().trim(3)
+    kv.stream().discard(ids[2])
+    assert [kv.poll(kv.follow(after)) for after in ids] == ["b", "d", "d", None]
+
+
+def test_resumed_follower_finds_the_next_entry_if_the_last_one_fills_a_page(kv):
+    first, _ = (kv.stream().add(letter * 600_000) for letter in "ab")
+    unstarted = kv.stream()._follower(FollowerOperations, first, from_start=False)
+    assert [kv.poll(follower) for follower in (kv.follow(first), unstarted)] == ["b" * 600_000] * 2

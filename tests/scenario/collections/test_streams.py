@@ -371,8 +371,9 @@ def test_stored_formats_do_not_change(kv):
     assert stored == {b"": C, b"\0": state, b"\1": summary, b"E" + last: "b"}
     kv.bench.delete("P", C)
     kv.bench.advance(50)
+    end = pack_id(int.from_bytes(now, "little") + 1, 0)  # the chosen ids do not tell when their entries were added
     hashes = bytes.fromhex("e4a6a0577479b2b4") + xxhash.xxh3_64_digest(C.encode(), 1)
-    assert store.value(0, b"\0zkv:ns::x\0\0ended") == b"\2\1" + bytes(16) + hashes + last
+    assert store.value(0, b"\0zkv:ns::x\0\0ended") == b"\2\1" + bytes(16) + hashes + end
 
 
 def test_follower_notices_ids_that_go_back(kv):

@@ -9,7 +9,7 @@ from tests.simulator.mutations.catalog import transaction_mutation
 from tests.simulator.mutations.patch import Patch
 from zkv.client.collections import series
 from zkv.client.collections.calls import step_replies
-from zkv.client.streams import losses
+from zkv.client.streams import followers, losses
 from zkv.client.transactions.view import TransactionView
 from zkv.core.client.calls import OpResult
 from zkv.core.node.collections import deques, job_lines, queues, stream_ends, streams
@@ -34,7 +34,7 @@ from zkv.core.operations import Outcome
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import POPS, VERBS, Header, Verb, header_of
 from zkv.core.protocol.steps import SERIES_OPS, Op
-from zkv.core.protocol.streams import ZERO_ID
+from zkv.core.protocol.streams import ZERO_ID, StreamState, id_at
 from zkv.errors import ZkvError
 
 
@@ -314,6 +314,24 @@ def rule_54_trimming_not_recorded(patch: Patch) -> None:
 def rule_54_upper_bound_ignored(patch: Patch) -> None:
     """A follower continues although entries may have vanished with their stream."""
     patch.set(losses, "_was_caught_up_after", lambda view, entry_id: True)
+
+
+@transaction_mutation
+def rule_54_stream_ends_at_a_chosen_id(patch: Patch) -> None:
+    """A shard notes the last id of a stream as its end, even if that id is earlier than the addition of its entry."""
+    patch.set(StreamState, "end", property(lambda state: min(state.last, id_at(state.clock_ms + 1))))
+
+
+@transaction_mutation
+def rule_54_unknown_id_accepted(patch: Patch) -> None:
+    """A follower resumes from an id that its stream has not had."""
+    patch.set(followers, "loss_at_resumption", lambda page, after, was_entry: losses.loss_at_start(page, after))
+
+
+@transaction_mutation
+def rule_54_successor_hides_predecessors(patch: Patch) -> None:
+    """A follower without a note continues in a stream that does not tell where its predecessors have ended."""
+    patch.set(losses, "_hides_earlier_streams", lambda view: False)
 
 
 @transaction_mutation

@@ -10,6 +10,7 @@
 - `model_check`: the check of every result against the model.
 - `scans`: listing, counting and deleting the keys that have a prefix, with the production client's code.
 - `followers`: producers and followers of streams, and the check of every delivery.
+- `chosen_ids`: the same for a stream whose ids the producer chooses.
 - `waiters`: every way to wait, and the check that each waiter is woken promptly.
 - `crowds`: many callers of one client on the same keys, which take turns and form commit groups.
 - `commit_groups`: records the members of each commit group.

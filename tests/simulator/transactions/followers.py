@@ -192,11 +192,11 @@ class StreamFollowers:
             with suppress(*EXPECTED_ERRORS):
                 yield from StreamOperations.clear.plan(stream.handle(CLIENT))  # type: ignore[misc]
                 if self._crowds_left:
-                    yield from self._crowd(self._actions.shard_of(stream.key))
+                    self._crowds_left -= 1
+                    yield from self.crowd(self._actions.shard_of(stream.key))
 
-    def _crowd(self, shard: int) -> Procedure[None]:
+    def crowd(self, shard: int) -> Procedure[None]:
         """Let so many other streams come and go in a shard that its record forgets the followed ones."""
-        self._crowds_left -= 1
         for stream in self._streams:
             if self._actions.shard_of(stream.key) == shard:
                 stream.may_be_forgotten = True

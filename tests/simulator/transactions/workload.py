@@ -11,6 +11,7 @@ from tests.checkers.violations import Violation
 from tests.simulator.bandwidth import ThrottledNetwork
 from tests.simulator.cluster import SimCluster
 from tests.simulator.processes import ClientProcess
+from tests.simulator.transactions.chosen_ids import ChosenIdFollowers
 from tests.simulator.transactions.clients import HESITATION_MS, SETTLE_MS, ClientWorkload, Wait
 from tests.simulator.transactions.collection_actions import CollectionActions
 from tests.simulator.transactions.crowds import Crowds, SmallCrowds
@@ -53,6 +54,7 @@ class TransactionWorkload(ClientWorkload):
         self.collections = CollectionActions(self.actions, self._run)
         self._mix += self.collections.all * rng.choice((0, 1, 1, 3, 10))
         self.streams = StreamFollowers(self.actions, self._run_in_background)
+        self.chosen_ids = ChosenIdFollowers(self.streams)
         self._following_clients = rng.choice((0, 1, 2))
         self._mix += [self.streams.produce] * (len(self._mix) // 4 if self._following_clients else 0)
         self.crowds = Crowds(self.actions, self._run)
@@ -84,6 +86,7 @@ class TransactionWorkload(ClientWorkload):
             self._start_client()
         self.crowds.schedule(self._new_client, self._in_fault_phase)
         self.waiters.start()
+        self.chosen_ids.start(self._new_client)
         for _ in range(self._following_clients):
             client = self._new_client()
             self.streams.follow(client)

@@ -44,6 +44,7 @@ COUNTERS: Final = (
     "inline collections converted",
     "stream entries added by transactions",
     "followers resumed",
+    "entries with chosen ids delivered",
     "shared waits for an item",
     "waiters woken",
     "jobs completed",

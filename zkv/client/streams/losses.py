@@ -1,8 +1,10 @@
-"""Decide from two consecutive pages of a stream whether its follower has missed an entry (SAFETY 54).
+"""Decide from the pages of a stream whether its follower has missed an entry (SAFETY 54).
 
-A stream knows up to which id it has been trimmed. For the streams that have ended between the pages, the primary's
-`Lineage` gives the answer. If the primary has not kept it for all that time, the follower judges by the ids, and
-reports a loss if they leave a doubt.
+Invariant: a follower takes a page only if it has a proof that no entry between its position and that page was removed.
+
+A stream knows up to which id it has been trimmed. For the streams that have ended between two pages, the proof is the
+primary's `Lineage`, if it covers all that time, or else the id at which the shard says that they have ended. That id is
+replicated, and is never earlier than the time at which an entry was added, even if the program has chosen the ids.
 """
 
 from __future__ import annotations
@@ -17,6 +19,10 @@ CLOCK_MARGIN_S: Final = 1.0
 _REMOVED: Final = "they were trimmed or deleted before it read them"
 _REPLACED: Final = "the stream was restored, or given lower ids"
 _FORGOTTEN: Final = "the stream may have vanished since then, with entries that it has not read"
+_UNKNOWN_ID: Final = (
+    "the stream has not had that id, so it may have been restored or replaced "
+    "(to start at a time, give its milliseconds without a sequence number)"
+)
 
 
 class View(NamedTuple):
@@ -42,7 +48,7 @@ class View(NamedTuple):
         if self.shards != before.shards:  # the stream was copied, and begins where it had been trimmed by then
             is_copy = ZERO_ID < self.page.origin <= max(before.page.last, self.page.trimmed)
             return before.has_begun and is_copy
-        if self.lineage.anchor != before.lineage.anchor:
+        if self.cluster != before.cluster or self.lineage.anchor != before.lineage.anchor:
             return False
         return self.has_begun and self.page.origin == before.page.origin
 
@@ -54,6 +60,16 @@ def loss_at_start(page: StreamPage, after: bytes) -> str | None:
     if page.is_exact:
         return _REMOVED
     return None if after == ZERO_ID else _FORGOTTEN
+
+
+def loss_at_resumption(page: StreamPage, after: bytes, *, was_entry: bool) -> str | None:
+    """Return why a follower cannot continue where an earlier one has stopped, or None.
+
+    The stream must know the id. Otherwise it is not the stream that the earlier follower has read.
+    """
+    if after == ZERO_ID or after <= page.trimmed:
+        return loss_at_start(page, after)
+    return None if was_entry or after == page.last else _UNKNOWN_ID
 
 
 def loss_between(before: View, now: View, position: bytes, passed: bytes) -> str | None:
@@ -72,9 +88,13 @@ def loss_between(before: View, now: View, position: bytes, passed: bytes) -> str
         reason = loss_at_start(page, position)
         if reason:
             return reason
+    if (now.cluster, now.shards) != (before.cluster, before.shards):  # a copy has nothing of the streams that had ended
+        return _FORGOTTEN
+    if now.lineage.anchor and now.lineage.anchor == before.lineage.anchor:  # it had no entry yet, and has not ended
+        return None
     if before.lineage.since == now.lineage.since:
         return _loss_by_lineage(before, before.lineage, now.lineage, position)
-    return _loss_by_ids(before, page, position)
+    return _loss_by_ids(before, now)
 
 
 def _loss_by_lineage(before: View, old: Lineage, new: Lineage, position: bytes) -> str | None:
@@ -85,17 +105,21 @@ def _loss_by_lineage(before: View, old: Lineage, new: Lineage, position: bytes) 
     return None if was_read_to_its_end else _REMOVED
 
 
-def _loss_by_ids(before: View, page: StreamPage, position: bytes) -> str | None:
-    """Return None if the ended streams of this name had no id that the follower has not reached."""
-    if before.has_begun and page.trimmed < before.page.last:  # the new stream does not say where the old one has ended
-        return _REPLACED
-    if not before.has_begun and page.is_exact and page.trimmed not in (ZERO_ID, before.page.trimmed):
-        return _REMOVED
-    if page.trimmed <= _read_up_to(before, position):
+def _loss_by_ids(before: View, now: View) -> str | None:
+    """Return None if the ended streams of this name had no entry that the follower has not reached."""
+    page = now.page
+    if page.trimmed < before.page.last or _hides_earlier_streams(now):
+        return _FORGOTTEN
+    if page.trimmed == before.page.last and not before.page.has_more:
         return None
     if page.is_exact:
         return _REMOVED
     return None if _was_caught_up_after(before, page.trimmed) else _FORGOTTEN
+
+
+def _hides_earlier_streams(view: View) -> bool:
+    """Return whether a stream has begun with an id at or below the end of its predecessors, and so does not tell it."""
+    return view.has_begun and view.page.is_exact and view.page.trimmed == ZERO_ID
 
 
 def _read_up_to(view: View, position: bytes) -> bytes:

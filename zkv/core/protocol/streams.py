@@ -50,9 +50,12 @@ class StreamState(NamedTuple):
     origin: bytes
     """The id of the first entry of this generation, or `ZERO_ID` if there has been none."""
     is_exact: bool
-    """Whether the entries up to `trimmed` are known to have existed. Otherwise it is only an upper bound."""
+    """Whether the entries up to `trimmed` are known to have existed. Otherwise it is only an upper bound.
+
+    With `ZERO_ID`, it says that the stream does not tell where the earlier streams of its name have ended.
+    """
     clock_ms: int
-    """The highest cluster time that a primary has written it at, including those of earlier streams of its name."""
+    """A cluster time that is not before the addition of any entry, or before the end of an earlier stream."""
     max_age_ms: int
     """The age at which entries are removed, or 0 for never."""
 
@@ -72,8 +75,12 @@ class StreamState(NamedTuple):
 
     @property
     def end(self) -> bytes:
-        """The id after which a later stream of the same name continues. Explicit ids in the future do not count."""
-        return min(self.last, id_at(self.clock_ms + 1))
+        """The id after which a later stream of the same name continues.
+
+        It is the last id if that tells when its entry was added. Otherwise it is the next millisecond of the clock.
+        """
+        last_ms, _ = unpack_id(self.last)
+        return self.last if last_ms == self.clock_ms else id_at(self.clock_ms + 1)
 
 
 class StreamPage(NamedTuple):

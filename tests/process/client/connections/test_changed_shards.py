@@ -12,7 +12,7 @@ import pytest
 
 from tests.process.support import STEADY, WAIT_S, environment, eventually
 from tests.support.gateway import OK, RawClient, Typed, gateway_in_thread
-from zkv import AsyncClient, Client, LocalCluster, TimedOut, UsageError, WatchLost
+from zkv import AsyncClient, Client, EntriesLost, LocalCluster, TimedOut, UsageError, WatchLost
 
 pytestmark = pytest.mark.process
 KEYS = [f"key{number}" for number in range(10_000)]
@@ -130,6 +130,23 @@ def test_program_keeps_what_it_holds_and_follows(site):
         with pytest.raises(WatchLost):
             eventually(partial(events.poll, wait_s), "the watch is lost")
     eventually(lambda: list(mirror.values()) == [2] * len(FEW), "the mirror follows")
+
+
+def test_followers_report_a_stream_that_was_deleted_before_the_change(site):
+    kv = site.client()
+    stream = kv.stream("s")
+    waiting = stream.follow()
+    read = stream.add("read")
+    running = stream.follow()
+    stream.add("missed")
+    stream.clear()
+    site.change()
+    for follower in (waiting, running, stream.follow(read)):
+        with pytest.raises(EntriesLost):
+            follower.poll(WAIT_S)
+    stream.add("next")
+    with pytest.raises(EntriesLost):
+        stream.follow(read).poll(WAIT_S)
 
 
 def test_busy_programs_apply_no_write_twice(site):

@@ -70,7 +70,9 @@ def state_key(shard: int, header: Header | None) -> bytes | None:
 
 def save(stream: Collection, state: StreamState, *, keeps_due_time: bool = False) -> None:
     """Stage the state, and set the time at which the trimmer is due. It does no harm if that is too early."""
-    stream.put(STATE, state._replace(clock_ms=max(state.clock_ms, stream.now_ms)).packed())
+    # Only `add` lets the clock pass the last id, so that a trim does not change where the stream ends.
+    reached_ms = min(stream.now_ms, unpack_id(state.last)[0])
+    stream.put(STATE, state._replace(clock_ms=max(state.clock_ms, reached_ms)).packed())
     if keeps_due_time:
         return
     stream.cursor = 0
@@ -211,7 +213,8 @@ def add(stream: Collection, rows: Sequence[Sequence[Any]], maxlen: int | None, m
     if not rows:
         return []
     state = state_of(stream)
-    ids = _assign(state, [row[0] for row in rows], stream.now_ms)
+    clock_ms = max(state.clock_ms, stream.now_ms)
+    ids = _assign(state, [row[0] for row in rows], clock_ms)
     if ids is None:
         stream.is_unmet = True
         return None
@@ -223,9 +226,10 @@ def add(stream: Collection, rows: Sequence[Sequence[Any]], maxlen: int | None, m
     if state.origin == ZERO_ID:
         if not is_messages(stream.name):
             stream.put(SUMMARY, summary_of(stream).packed())  # now, so that a trim on a full node needs no memory
-        trimmed = state.trimmed if state.trimmed < ids[0] else ZERO_ID
-        state = state._replace(origin=ids[0], trimmed=trimmed)
-    state = state._replace(last=ids[-1], max_age_ms=max_age_ms or state.max_age_ms)
+        state = state._replace(origin=ids[0])
+        if ids[0] <= state.trimmed:
+            state = state._replace(trimmed=ZERO_ID, is_exact=True)
+    state = state._replace(last=ids[-1], clock_ms=clock_ms, max_age_ms=max_age_ms or state.max_age_ms)
     if maxlen is not None and stream.length > maxlen:
         excess = min(stream.length - maxlen, max(len(ids) + 1, BRIEF_ITEMS))
         state, _ = _remove_oldest(stream, state, excess)

@@ -163,7 +163,9 @@ class Replacement(Staging):
         state = streams.state_of(stream)
         end, is_exact = ended_streams.end_of(self.state, self._shard, self._key)
         if is_exact and unpack_id(end)[0] >= self.state.cluster_ms:  # the clock would assign these ids again
-            state = state._replace(last=max(state.last, end), clock_ms=max(state.clock_ms, unpack_id(end)[0]))
+            state = state._replace(clock_ms=max(state.clock_ms, unpack_id(end)[0] + 1))
+        if state.trimmed == ZERO_ID and end != ZERO_ID:  # the copy does not tell where its predecessors have ended
+            state = state._replace(is_exact=True)
         rows: list[Row] = [(stream.prefix + STATE, state.packed(), 0)]
         # Workers need a number above the versions of all earlier streams (`streams.first_version`). The generation
         # is not enough if another stream may have been written under the key since the first instalment.

@@ -3,6 +3,8 @@
 The notes are not replicated, so a follower writes nothing. A node that deletes a stream's state first writes the
 shard's record of ended streams. The version of that record therefore shows whether another primary has deleted any.
 
+A note only spares a follower an error. Without one, it raises EntriesLost unless the record rules out a loss.
+
 Invariant: a note covers every stream of its name that was collected after the position `since` of its shard.
 """
 
