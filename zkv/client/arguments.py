@@ -139,10 +139,6 @@ def _reject_reserved(key: StoredKey) -> None:
         )
 
 
-def warn_if_pattern(prefix: StoredKey) -> None:
-    """Do nothing, because `checked_prefix` refuses a pattern."""
-
-
 class FixedTtl(float):
     """The seconds that were left until an expiry, which is sent as a cluster time (`zkv.client.expiries`)."""
 
