@@ -7,6 +7,9 @@ which every tenth fails. These jobs have one attempt.
 With `--failures`, it instead measures which share of its rate of good jobs `zkv worker` keeps if every tenth job fails
 in all its attempts. It does so with `--tries 1` and with the default, and for a quick and a slow import. Each turn
 counts the good jobs in the first seconds of a backlog. This takes about three minutes, and is not recorded.
+
+Each attempt at a failing job takes the time of a good one. The share can therefore be at most 0.9 with `--tries 1`.
+With the default backoff, it can be at most 0.76 in the first ten seconds, and 0.64 in the long run.
 """
 
 from __future__ import annotations
