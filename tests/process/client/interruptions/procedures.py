@@ -28,7 +28,7 @@ def fresh_key(shard=None):
 
 
 def new_queue(kv, name):
-    return kv.queue(name, hide_s=LONG_S)
+    return kv.queue(name, hide_s=LONG_S, backoff_s=0)
 
 
 def eventually(condition):
@@ -388,7 +388,7 @@ class _Working(Procedure):
     def queue_of(self, kv):
         must_time_out = self.is_blocking or not self.is_released_on_cancellation
         with self.points.skipped():
-            return kv.queue(self.key, hide_s=SHORT_S if must_time_out else LONG_S)
+            return kv.queue(self.key, hide_s=SHORT_S if must_time_out else LONG_S, backoff_s=0)
 
     def check(self):
         assert eventually(lambda: not self.jobs.counts()["taken"])

@@ -200,7 +200,7 @@ def test_job_that_always_exceeds_a_time_limit_lets_the_next_one_run(shared, kv):
 
     async def main():
         async with AsyncClient(shared.manager, timeout_s=WAIT_S) as client:
-            while len(runs) < 20 and (job := await client.queue("jobs", tries=3).take(0)):
+            while len(runs) < 20 and (job := await client.queue("jobs", tries=3, backoff_s=0).take(0)):
                 with suppress(TimeoutError):
                     async with asyncio.timeout(0 if job.value == "hangs" else None):
                         await handle(job)
