@@ -78,7 +78,7 @@ async def awaiting(job):
 """
 SLOW_IMPORT_S: Final = 2
 """The slow module computes for half of this time, and waits for the other half."""
-BACKLOG_PER_S: Final = {"plain": 2500, "awaiting --concurrency 100": 10_000}
+BACKLOG_PER_S: Final = {"plain": 2000, "awaiting --concurrency 100": 8000}
 """For each function, more jobs than a worker can run in a second."""
 
 
