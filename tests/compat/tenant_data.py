@@ -31,7 +31,7 @@ def store(connect):
             store_groups(kv)
             for tries, value in ((1, "dead"), (5, "failed")):
                 kv.queue("jobs").put(value)
-                fail(kv.queue("jobs", tries=tries).take())
+                fail(kv.queue("jobs", tries=tries, backoff_s=0).take())
 
 
 def store_groups(kv):
