@@ -12,6 +12,7 @@
     current_map     keeps the plans that depend on a shard map from reaching another cluster
     cached_reads    answers reads from the client's memory
     namespaces      adds the namespace prefix to keys, and strips it from replies
+    newer_fields    refuses the writes that would erase fields which this program's classes lack
     pipelines       queues operations and sends them together
     scan            iterates over and counts the keys with a prefix
     scan_pages      requests and parses the pages of a scan

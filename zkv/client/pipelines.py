@@ -7,6 +7,7 @@ independent, and nothing is rolled back. A pipeline saves round trips; it is a t
 from __future__ import annotations
 
 from collections.abc import Coroutine, Generator, Iterable
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self, cast
 
@@ -14,6 +15,7 @@ from zkv.client.arguments import ack_level, check_atomic_options, checked_key, c
 from zkv.client.collections.calls import too_large_for_pipeline
 from zkv.client.collections.factories import QueuedCollections
 from zkv.client.collections.series import effect_of, execute_series, is_write
+from zkv.client.newer_fields import after_check, check_items, check_keys
 from zkv.client.operations import KeyOperations
 from zkv.client.plans import (
     FullClient,
@@ -41,7 +43,8 @@ from zkv.core.durations import Duration
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import POPS
 from zkv.core.shardmap import ShardMap
-from zkv.errors import UsageError, ZkvError
+from zkv.errors import UsageError, WrongType, ZkvError
+from zkv.values.unknown import OUTDATED
 
 _Queued = list[tuple[One[Any], Handle[Any]]]
 
@@ -142,6 +145,19 @@ class PipelineOperations(KeyOperations, QueuedCollections, Queueing):
         queued = self._queued
         self._queued = []
         self._undos = {}
+        if OUTDATED:
+            return after_check(self._check_newer_fields(queued), self._plan_of(queued))
+        return self._plan_of(queued)
+
+    def _check_newer_fields(self, queued: _Queued) -> Procedure[None]:
+        plans = [plan for plan, _ in queued]
+        yield from check_keys(self._client, plans, self._timeout_s)
+        for plan in plans:
+            if plan.op == operations.COLLECTION:
+                with suppress(WrongType):  # the queued call reports it, or an earlier one replaces the key
+                    yield from check_items(self._client._call_collection, plan.key, wire.unpack(plan.value))
+
+    def _plan_of(self, queued: _Queued) -> Plan[list[Any]]:
         if self._is_atomic:
             return self._run_atomically(queued)
         plans = [plan for plan, _ in queued]

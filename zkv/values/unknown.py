@@ -1,7 +1,7 @@
 """Keep the stored fields that a reader's class lacks, so that an older program does not erase what a newer one has set.
 
 They stay with the object that was read, and are stored again with it. A new object, as from `dataclasses.replace`, has
-none. Where zkv knows which value a write replaces, `check_replacement` refuses such an object.
+none. `check_replacement` refuses such an object in place of one that has them.
 """
 
 from __future__ import annotations
@@ -100,6 +100,12 @@ def check_replacement(old: Any, new: Any) -> None:
                 f"a new {display_name(name)} would erase the stored field {field}, which this program's class lacks: "
                 f"change the object that was read instead of a copy, or {_advice(field)}"
             )
+
+
+def lacks_unknown_field(wire: Any) -> bool:
+    """Return whether an encoded value has an object without a field that this process has read and does not know."""
+    _, lacking = _count_unknown(wire)
+    return bool(lacking)
 
 
 def _count_unknown(wire: Any) -> tuple[Counter[tuple[str, str]], Counter[tuple[str, str]]]:

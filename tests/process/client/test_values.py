@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import pickle
 import subprocess
 import sys
@@ -18,8 +19,9 @@ from tests.process.support import STEADY, environment
 from tests.unit.values.test_attributes import Item, having
 from tests.unit.values.test_models import ACCOUNT, Box
 from tests.unit.values.test_types import BERLIN, Color, Point, Topic, User
-from zkv import Client, LocalCluster, PutResult, TooLarge, UsageError, WrongType, ZkvError
+from zkv import AsyncClient, Client, LocalCluster, PutResult, TooLarge, UsageError, WrongType, ZkvError
 from zkv.codecs import PickleCodec
+from zkv.values.unknown import OUTDATED
 
 pytestmark = pytest.mark.process
 
@@ -96,7 +98,8 @@ def deploy(monkeypatch):
         monkeypatch.setattr(sys.modules[__name__], "Mail", kind, raising=False)
         return kind
 
-    return deploy
+    yield deploy
+    OUTDATED.clear()
 
 
 def test_older_class_keeps_a_newer_field_or_its_copy_is_refused(kv: Client, deploy) -> None:
@@ -124,6 +127,88 @@ def test_transaction_refuses_only_a_copy_that_would_erase_a_newer_field(cluster:
         with pytest.raises(UsageError, match="language"):
             kv.transact(lambda tx: tx.put("mail", replace(tx.get("mail"), to="bob")))
         assert deploy(language)("ada", "fr") == kv.get("mail")
+
+
+def in_pipeline(write, **options):
+    def run(kv, mail):
+        with kv.pipeline(**options) as pipeline:
+            write(pipeline, mail)
+
+    return run
+
+
+def in_transaction(write):
+    return lambda kv, mail: kv.transact(write, mail)
+
+
+def put_key(kv, mail):
+    kv.put("mail", mail)
+
+
+def put_field(kv, mail):
+    kv.hash("box").put("mail", mail)
+
+
+def put_item(kv, mail):
+    kv.deque("outbox").put(-1, mail)
+
+
+def put_with_asyncio(kv, mail):
+    async def put():
+        async with AsyncClient(kv.manager, namespace=kv.namespace, timeout_s=30) as client:
+            await client.put("mail", mail)
+
+    asyncio.run(put())
+
+
+REPLACEMENTS = {
+    "put": put_key,
+    "put with asyncio": put_with_asyncio,
+    "put that keeps the TTL": lambda kv, mail: kv.put("mail", mail, keep_ttl=True),
+    "cas": lambda kv, mail: kv.cas("mail", mail, version=kv.version("mail")),
+    "getset": lambda kv, mail: kv.getset("mail", mail),
+    "mput": lambda kv, mail: kv.mput({"new": mail, "mail": mail}),
+    "atomic mput": lambda kv, mail: kv.mput({"new": mail, "mail": mail}, atomic=True),
+    "field": put_field,
+    "fields": lambda kv, mail: kv.hash("box").update(new=mail, mail=mail),
+    "item": put_item,
+    "key in a pipeline": in_pipeline(put_key),
+    "key in an atomic pipeline": in_pipeline(put_key, atomic=True),
+    "field in a pipeline": in_pipeline(put_field),
+    "item in a pipeline": in_pipeline(put_item),
+    "condition in a transaction": in_transaction(lambda tx, mail: tx.put("mail", mail, if_present=True)),
+    "field in a transaction": in_transaction(put_field),
+    "item in a transaction": in_transaction(put_item),
+}
+
+
+@pytest.mark.parametrize("way", REPLACEMENTS)
+def test_copy_is_refused_only_where_it_would_erase_a_newer_field(cluster: LocalCluster, deploy, way) -> None:
+    def store_everywhere(mail):
+        kv.delete("outbox")
+        kv.deque("outbox").append(mail)
+        kv.hash("box").put("mail", mail)
+        kv.put("mail", mail)
+
+    def stored():
+        return [kv.get("mail"), kv.hash("box").get("mail"), kv.deque("outbox").get(0)]
+
+    write = REPLACEMENTS[way]
+    language = ("language", str, "en")
+    with cluster.client(namespace=way.replace(" ", "-"), timeout_s=30) as kv:
+        store_everywhere(deploy(language)("ada", "fr"))
+        deploy()
+        mail = kv.get("mail")
+        write(kv, mail)
+        with pytest.raises(UsageError, match="language"):
+            write(kv, replace(mail, to="bob"))
+        assert [deploy(language)("ada", "fr")] * 3 == stored()
+
+        old = deploy()
+        kv.mdelete(["mail", "box", "new"])
+        store_everywhere(old("ada"))
+        write(kv, old("bob"))
+        assert old("bob") in stored()
 
 
 def test_mirror_raises_for_a_value_that_it_cannot_decode(cluster: LocalCluster) -> None:

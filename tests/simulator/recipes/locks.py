@@ -150,7 +150,9 @@ class Locks:
         part = self._part
         lock = part.kv.lock(part.unique())
         await self._acquire(lock, part.timeout_s)
-        valid_until_s = lock._state.lease.until_s
+        lease = lock._state.lease
+        assert lease is not None
+        valid_until_s = lease.until_s
         await asyncio.sleep(RENEW_AFTER_S + self._rng.uniform(0, 2 * TICK_S))
         self._require(lock.held or now_s() >= valid_until_s, f"{lock} has expired early")
         try:

@@ -40,7 +40,8 @@ def deploy(monkeypatch):
         exec(IMPORTS + source, vars(module))
         return module.Mail
 
-    return deploy
+    yield deploy
+    unknown.OUTDATED.clear()
 
 
 @pytest.mark.parametrize("old", [DATACLASS, MODEL])

@@ -13,6 +13,7 @@ from msgpack import ExtType
 from zkv.client.arguments import checked_key, checked_ttl_ms
 from zkv.client.collections.calls import CollectionCalls, call_plan
 from zkv.client.collections.loops import after_reading, loops_affected_by
+from zkv.client.newer_fields import after_check, check_items
 from zkv.client.plans import Plan, Procedure, Step, bind_operations, operation
 from zkv.client.polling.interests import Interest, Item, WakeUp
 from zkv.client.results import Key, StoredKey
@@ -22,6 +23,7 @@ from zkv.errors import UsageError, ZkvError
 from zkv.runtime.clock import now_s
 from zkv.values import Encoding
 from zkv.values.codes import short
+from zkv.values.unknown import OUTDATED
 
 T = TypeVar("T")
 MISSING: Final[Any] = object()
@@ -90,6 +92,8 @@ class CollectionOperations:
         """
         call = self._call_of(verb, *arguments)
         steps = self._owner._call_collection(self._key, call, is_blind=is_blind, ttl_ms=self._ttl_ms)
+        if OUTDATED:
+            steps = after_check(check_items(self._owner._call_collection, self._key, call), steps)
         loops = loops_affected_by(self._owner, self._key, call[0])
         return after_reading(loops, steps) if loops else steps
 

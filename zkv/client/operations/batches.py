@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from zkv.client.arguments import check_atomic_options, checked_key, checked_keys, checked_ttl_ms, read_op
 from zkv.client.contention.shared import SharedState
 from zkv.client.namespaces import stored_key
+from zkv.client.newer_fields import after_check, check_keys
 from zkv.client.operations.keys import KeyOperations
 from zkv.client.ping import ping_steps
 from zkv.client.plans import FetchMap, Many, One, Plan, Procedure, Step, operation
@@ -24,6 +25,7 @@ from zkv.core.durations import Duration
 from zkv.core.shardmap import ShardMap, shard_of
 from zkv.errors import UsageError, ZkvError
 from zkv.values import Encoding
+from zkv.values.unknown import OUTDATED
 
 if TYPE_CHECKING:
     from zkv.client import signatures
@@ -71,7 +73,10 @@ class Operations(KeyOperations):
         if atomic:
             check_atomic_options(ack=ack)
             puts = [KeyOperations._put(self, key, value, ttl_s=ttl_s) for key, value in items.items()]
-            return _or_errors(self._finish_all(puts, self._timeout_ms(timeout_s)), len(puts), return_exceptions)
+            commit = self._finish_all(puts, self._timeout_ms(timeout_s))
+            if OUTDATED:
+                commit = after_check(check_keys(self, puts, timeout_s), commit)
+            return _or_errors(commit, len(puts), return_exceptions)
 
         def finish(call: Call, shard_map: ShardMap) -> list[PutResult]:
             self._raise_first_failure(call, return_exceptions)
@@ -82,7 +87,7 @@ class Operations(KeyOperations):
                 _apply_rejections(results, keys, call, shard_map, return_exceptions)
             return self._insert_failures(call, results)
 
-        return Many(
+        batch = Many(
             operations.PUT,
             checked_keys(keys),
             finish,
@@ -91,6 +96,10 @@ class Operations(KeyOperations):
             ack=self._ack_level(ack),
             ttls=[ttl_ms] * len(keys) if ttl_ms else None,
         )
+        if OUTDATED:
+            puts = [KeyOperations._put(self, key, value) for key, value in items.items()]
+            return after_check(check_keys(self, puts, timeout_s), batch)
+        return batch
 
     @operation
     def mget(
