@@ -3,8 +3,8 @@
 One thread serves all locks of a connection, and renews those that are due in one batch. Most locks are released before
 they are due, and then cost only an entry in a dict. The thread ends when it finds no locks.
 
-The locks of an `AsyncClient` are renewed by such a thread too, with a blocking connection, because a holder that blocks
-its event loop is still at work.
+The thread uses a blocking connection on which the program makes no calls. A holder is still at work if it blocks its
+event loop, or if a long signal handler has interrupted one of its calls, and either stops the holder's connection.
 
 A renewal is an ordinary conditional write, so exclusion does not depend on this module. If renewals fail, they continue
 even after the lease has run out, until the holder learns of that or another client has taken the lock.

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -73,6 +74,26 @@ def test_lock_of_a_task_that_blocks_its_loop_is_renewed_without_a_manager(kv, cl
                 cluster.resume("manager")
 
     asyncio.run(main())
+
+
+def test_lock_is_renewed_while_a_signal_handler_has_interrupted_a_call(kv, monkeypatch):
+    step = kv._get_connection().step
+    handled = []
+
+    def interrupted_step(frames):
+        if threading.current_thread() is threading.main_thread() and not handled:
+            handled.append(True)
+            signal.raise_signal(signal.SIGUSR2)
+        return step(frames)
+
+    previous = signal.signal(signal.SIGUSR2, lambda *_: wait_for_renewals(kv, "handler"))
+    try:
+        with kv.lock("handler"):
+            monkeypatch.setattr(kv._get_connection(), "step", interrupted_step)
+            kv.mget(["a", "b"])
+            assert handled
+    finally:
+        signal.signal(signal.SIGUSR2, previous)
 
 
 def test_lock_of_a_thread_that_has_ended_is_not_renewed(kv):
