@@ -34,6 +34,8 @@ class Change(NamedTuple):
     writes: bool = False
     is_method: bool = True
     """Whether it calls one method, so that it also works with asyncio and in a pipeline."""
+    is_search: bool = False
+    """Whether it reads the items of a deque before it acts, so that a pipeline refuses it."""
     is_conditional: bool = False
     """Whether the result False means that a condition did not hold."""
     is_blind: bool = False
@@ -148,12 +150,12 @@ def deque_changes(rng, maxlen=None):
         *popping("pop_many", count),
         *popping("popleft_many", count),
         write("put", index, value),
-        write("remove", value),
-        write("discard", value, most, reverse=reverse),
+        write("remove", value)._replace(is_search=True),
+        write("discard", value, most, reverse=reverse)._replace(is_search=True),
         write("trim", start, stop),
         read("get", index),
         read("get", slice(start, stop, step)),
-        read("index", value, start, stop),
+        read("index", value, start, stop)._replace(is_search=True),
         read("count", value),
         syntax(lambda sequence: (list(sequence), list(reversed(sequence)), value in sequence, sequence[index])),
         syntax(lambda sequence: operator.setitem(sequence, index, value)),

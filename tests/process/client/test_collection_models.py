@@ -58,9 +58,13 @@ def test_every_write_sets_the_ttl_of_its_handle_and_no_read_does(kv, kind, rng):
         kv.persist("c")
 
 
+def can_be_queued(change):
+    return change.is_method and not change.is_search
+
+
 def pipelined_changes(kind, rng, models, count, *, atomic):
     """Return (name, change) for the calls of a pipeline and their outcomes, and update `models`."""
-    changes = [(rng.choice(list(models)), change) for change in kind.draw(rng, count, IS_METHOD)]
+    changes = [(rng.choice(list(models)), change) for change in kind.draw(rng, count, can_be_queued)]
     changed = copy.deepcopy(models)
     expected = [change.apply(changed[name]) for name, change in changes]
     errors = {

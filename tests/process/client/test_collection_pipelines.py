@@ -59,11 +59,11 @@ def test_call_with_more_bytes_than_one_request_takes_is_refused(kv, atomic):
 def test_each_call_of_a_plain_pipeline_has_its_own_result_or_error(kv):
     kv.put("value", 1)
     p = kv.pipeline(return_exceptions=True)
-    p.deque("d").pop(), p.deque("d").append("a"), p.deque("d").remove("b"), p.hash("d").get("a"), p.incr("d")
+    p.deque("d").pop(), p.deque("d").append("a"), p.deque("d").get(5), p.hash("d").get("a"), p.incr("d")
     p.set("value").add(1), p.set("s").remove(1), p.set("s").update(["a", "b" * 70_000]), p.set("s").update([])
     p.hash("h").put("a", 1, if_absent=True), p.hash("h").put("a", 2, if_absent=True), p.put("h", 1, if_absent=True)
     assert kinds(p.execute()) == [
-        *(IndexError, 1, ValueError, WrongType, WrongType),
+        *(IndexError, 1, IndexError, WrongType, WrongType),
         *(WrongType, KeyError, TooLarge, 0),
         *(True, False, None),
     ]
@@ -76,8 +76,6 @@ def test_each_call_of_a_plain_pipeline_has_its_own_result_or_error(kv):
         (lambda p: p.deque("empty").popleft(), ConditionFailed),
         (lambda p: p.deque("d").get(5), ConditionFailed),
         (lambda p: p.deque("d").put(5, 1), ConditionFailed),
-        (lambda p: p.deque("d").index("b"), ConditionFailed),
-        (lambda p: p.deque("d").remove("b"), ConditionFailed),
         (lambda p: p.deque("d", maxlen=1).insert(0, "b"), ConditionFailed),
         (lambda p: p.hash("h").pop("b"), ConditionFailed),
         (lambda p: p.hash("empty").popitem(), ConditionFailed),
@@ -119,7 +117,7 @@ def test_atomic_pipeline_commits_if_calls_that_cannot_fail_find_nothing(kv):
 @both_modes
 def test_operation_that_needs_several_requests_fails_and_changes_nothing(kv, atomic):
     kv.deque("d").extend(range(MAX_ITEMS + 1))
-    for call in (lambda items: items.trim(-1), lambda items: items.get(slice(None)), lambda items: items.discard(0)):
+    for call in (lambda items: items.trim(-1), lambda items: items.get(slice(None)), lambda items: items.count(0)):
         p = kv.pipeline(atomic=atomic)
         call(p.deque("d")), p.incr("others")
         with pytest.raises(TooLarge, match="call it outside the pipeline"):

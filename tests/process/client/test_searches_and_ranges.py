@@ -89,17 +89,17 @@ def test_discard_that_finds_nothing_still_sets_the_ttl(kv):
     assert kv.ttl("d") <= 600
 
 
-def test_pipeline_refuses_the_searches_that_a_node_cannot_do(kv):
-    kv.deque("d").extend([JOB, "x"])
-    with kv.pipeline() as pipeline:
+@pytest.mark.parametrize("atomic", [False, True])
+@pytest.mark.parametrize("value", VALUES, ids=repr)
+def test_pipeline_refuses_the_searches_that_a_node_cannot_do(kv, value, atomic):
+    kv.deque("d").extend(VALUES)
+    with kv.pipeline(atomic=atomic) as pipeline:
         items = pipeline.deque("d")
         for method in (items.index, items.remove, items.discard):
             with pytest.raises(UsageError, match="outside the pipeline"):
-                method(SAME_JOB)
-        items.count(SAME_JOB)
-        items.index("x")
-        items.discard("x")
-    assert pipeline.results == [1, 1, 1]
+                method(value)
+        items.count(value)
+    assert pipeline.results == [VALUES.count(value)]
 
 
 SIZE = MAX_ITEMS + 10

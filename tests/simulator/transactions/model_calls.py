@@ -13,7 +13,7 @@ from tests.simulator.transactions.namespace import InNamespace
 from tests.simulator.transactions.random_calls import BLIND, DEQUE, HASH, QUEUE, SET, SORTED_SET, STREAM
 from zkv.client.arguments import checked_key
 from zkv.client.collections.calls import CollectionCalls
-from zkv.client.collections.deques import DequeOperations
+from zkv.client.collections.deques import AsStored, DequeOperations
 from zkv.client.collections.hashes import HashOperations
 from zkv.client.collections.sets import SetOperations
 from zkv.client.collections.sorted_sets import SortedSetOperations
@@ -92,7 +92,10 @@ def enqueue(call: ModelCall, pipeline: PipelineOperations) -> Handle[Any]:
         return pipeline._enqueue(_plain_plan(call))
     of_handle, options = _split_options(call)
     collection = getattr(pipeline, call.kind.replace(" ", "_"))(call.key, **of_handle)
-    handle: Handle[Any] = getattr(collection, call.method)(*call.arguments, **options)
+    arguments = list(call.arguments)
+    if call.kind == DEQUE and call.method in ("index", "remove", "discard"):
+        arguments[0] = AsStored(arguments[0])  # a pipeline accepts only the searches that the gateway makes
+    handle: Handle[Any] = getattr(collection, call.method)(*arguments, **options)
     return handle
 
 

@@ -203,6 +203,8 @@ class QueuedCollections:
     def deque(self: Any, name: Key, maxlen: int | None = None, *, ttl_s: Duration | None = None) -> QueuedDeque:
         """Return the deque under the key `name`. Its methods queue a call and return a `Handle`.
 
+        `index`, `remove` and `discard` raise UsageError, because they must first read the items.
+
         >>> with kv.pipeline() as p:
         ...     handle = p.deque("recent").append("page 1")
         >>> handle.result()
