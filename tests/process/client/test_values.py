@@ -227,6 +227,17 @@ def test_mirror_raises_for_a_value_that_it_cannot_decode(cluster: LocalCluster) 
             assert dict(mirror) == {"pages": 3, "size": 2}
 
 
+def test_mirror_returns_a_value_whose_class_was_loaded_after_it(cluster: LocalCluster, monkeypatch) -> None:
+    with cluster.client(namespace="late", timeout_s=30) as kv:
+        kv.put("item", Item(2))
+        with monkeypatch.context() as patch:
+            patch.delitem(sys.modules, Item.__module__)
+            mirror = kv.mirror("")
+            with pytest.raises(ZkvError, match="not loaded"):
+                mirror.get("item")
+        assert (mirror["item"], list(mirror.values())) == (Item(2), [Item(2)])
+
+
 def test_msgpack_in_pure_python_is_refused() -> None:
     command = [sys.executable, "-c", "from zkv import Client"]
     done = subprocess.run(command, env=environment(MSGPACK_PUREPYTHON="1"), capture_output=True, text=True, check=False)

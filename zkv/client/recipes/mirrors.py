@@ -9,7 +9,6 @@ from __future__ import annotations
 import threading
 import weakref
 from collections.abc import Generator, ItemsView, Iterator, Mapping, ValuesView
-from copy import copy
 from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple, Self
@@ -34,10 +33,9 @@ CONFIRM_S: Final = 2.0
 
 
 class _Unreadable(NamedTuple):
-    """Stands for a value that this process cannot decode."""
+    """Stands for a value that this process could not decode. Each read tries again, as its class may be loaded now."""
 
-    error: ZkvError
-    """Each read raises a copy, because the traceback of one object would grow with every read."""
+    stored: Any
 
 
 class MirrorOperations(Mapping[str, V_co]):
@@ -62,9 +60,7 @@ class MirrorOperations(Mapping[str, V_co]):
     def __getitem__(self, key: str) -> V_co:
         is_current = self._running_in == this_process() and not self._denial
         value: V_co = self._values[key] if is_current else self._current_values()[key]
-        if isinstance(value, _Unreadable):
-            raise copy(value.error)
-        return value
+        return self._decoded(value.stored) if isinstance(value, _Unreadable) else value
 
     def __contains__(self, key: object) -> bool:
         return key in self._current_values()
@@ -157,10 +153,14 @@ class MirrorOperations(Mapping[str, V_co]):
 
     def _snapshot(self) -> dict[str, V_co]:
         values = self._current_values().copy()
-        for value in values.values():
+        for key, value in values.items():
             if isinstance(value, _Unreadable):
-                raise copy(value.error)
+                values[key] = self._decoded(value.stored)
         return values
+
+    def _decoded(self, stored: Any) -> V_co:
+        value: V_co = listed_values(self._client._codec, [stored])[0]
+        return value
 
     def _current_values(self) -> dict[str, V_co]:
         self._ensure_running()
@@ -223,9 +223,9 @@ class MirrorOperations(Mapping[str, V_co]):
                 versions.pop(name, None)
                 continue
             try:
-                values[name] = listed_values(self._client._codec, [stored])[0]
-            except ZkvError as error:
-                values[name] = _Unreadable(error)
+                values[name] = self._decoded(stored)
+            except ZkvError:
+                values[name] = _Unreadable(stored)
             versions[name] = version
         self._values = values
         self._versions = versions
