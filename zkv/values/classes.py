@@ -19,11 +19,14 @@ from zkv.values.attributes import (
     PREFIX,
     AttributeFinder,
     attribute_finder,
+    fields_with_setters,
     new_object,
     restore_attributes,
+    undo_conversion,
     validated_columns,
 )
 from zkv.values.bases import BASE, FACTORY, instance_from
+from zkv.values.codes import short
 from zkv.values.evolution import check_change, check_renaming
 from zkv.values.models import state
 from zkv.values.models.field_types import field_type_of, standard_type
@@ -51,7 +54,7 @@ def record_of(kind: type) -> RecordLayout | None:
         return None
     head = " ".join((stored_name(kind), *fields))
     if issubclass(kind, tuple):
-        return RecordLayout(head, tuple, attribute_finder(kind, fields))
+        return RecordLayout(head, _items_of, attribute_finder(kind, fields))
 
     def values(value: Any) -> Sequence[Any]:
         try:
@@ -62,6 +65,11 @@ def record_of(kind: type) -> RecordLayout | None:
             ) from None
 
     return RecordLayout(head, values, attribute_finder(kind, fields))
+
+
+def _items_of(value: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return the items of a named tuple, whose class may iterate over something else, such as names and values."""
+    return tuple(tuple.__iter__(value))
 
 
 def record_from(head: str, values: Sequence[Any]) -> Any:
@@ -125,7 +133,7 @@ def _take_attributes(kind: type, stored: dict[str, Any]) -> dict[str, Any]:
     return attributes
 
 
-def _instance(kind: type, known: Sequence[str], values: Sequence[Any], from_codec: Any = None) -> Any:
+def _instance(kind: Any, known: Sequence[str], values: Sequence[Any], from_codec: Any = None) -> Any:
     """Return a named tuple or dataclass with these fields. Its other state is that of `from_codec`, if that fits."""
     fits = type(from_codec) is kind
     if issubclass(kind, tuple):
@@ -140,6 +148,8 @@ def _instance(kind: type, known: Sequence[str], values: Sequence[Any], from_code
             vars(record)[field] = value  # a validator that hashes a password, for example, must not run twice
         else:
             object.__setattr__(record, field, value)  # also works for a frozen dataclass
+    for field in fields_with_setters(kind):
+        undo_conversion(record, field, values[known.index(field)])
     return record
 
 
@@ -196,6 +206,14 @@ def member_to_text(member: Enum) -> str:
     kind = type(member)
     name = member.name if member.name in kind.__members__ else member.value
     return f"{stored_name(kind)} {name}"
+
+
+def checked_member(member: Enum, packed: Any) -> Any:
+    """Return `packed`. Raise UsageError if a reader would not find the member, because `_missing_` has created it."""
+    kind = type(member)
+    if isinstance(member, Flag) or kind._member_map_.get(member._name_) is member:
+        return packed
+    raise UsageError(f"cannot store {short(member)}, because its class does not define that member: store its value")
 
 
 def member_from(text: str) -> Any:

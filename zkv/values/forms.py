@@ -65,6 +65,10 @@ def _marked(code: int) -> Form:
     return Form(lambda value: [marker, *value], lambda value: (value,))
 
 
+def _packed_member(member: Enum) -> ExtType:
+    return ExtType(codes.CODE_MEMBER, classes.member_to_text(member).encode())
+
+
 def packed_record(head: str, values: Iterable[Any]) -> list[Any]:
     """Return what to pack for a record whose head depends on the value."""
     return [ExtType(codes.CODE_RECORD, head.encode()), *values]
@@ -162,8 +166,7 @@ def _form_of(kind: type) -> Form | None:
     if is_numpy(kind):
         return Form(array_to_wire)
     if issubclass(kind, Enum):
-        to_text = classes.member_to_text
-        return Form(lambda value: ExtType(codes.CODE_MEMBER, to_text(value).encode())) if is_findable(kind) else None
+        return Form(_packed_member, exact=classes.checked_member) if is_findable(kind) else None
     for base, make in _PLAIN.items():
         if issubclass(kind, base):
             is_native = kind is base and base is not bytearray

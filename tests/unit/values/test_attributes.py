@@ -3,6 +3,7 @@
 import threading
 from collections import namedtuple
 from dataclasses import dataclass
+from enum import Enum
 from functools import cached_property
 from pathlib import Path
 from types import SimpleNamespace
@@ -27,6 +28,10 @@ class Item(Generic[T]):
     @cached_property
     def size(self):
         return 1
+
+    @classmethod
+    def empty(cls):
+        return cls(None)
 
 
 class Slots:
@@ -146,9 +151,70 @@ class Aliased(dict):
 
 @pytest.mark.parametrize(
     "value",
-    [having(Key(), note=2**40), having(Item(), note=memoryview(b"")), having(Row(), count=1), Aliased(a=1)],
-    ids=["hash", "type that would change", "hidden method", "dict that is its own attributes"],
+    [
+        pytest.param(having(Key(), note=2**40), id="hash"),
+        pytest.param(having(Item(), note=memoryview(b"")), id="type that would change"),
+        pytest.param(having(Row(), count=1), id="hidden method"),
+        pytest.param(having(Item(), empty=True), id="hidden class method"),
+        pytest.param(Aliased(a=1), id="dict that is its own attributes"),
+    ],
 )
 def test_attribute_that_would_come_back_wrong_is_refused(value):
     with pytest.raises(UsageError):
         TYPED.encode(value)
+
+
+def test_attribute_with_double_underscores_comes_back():
+    assert read_back(having(Item(), __version__=3)).__version__ == 3
+
+
+class Cents:
+    """A field that is assigned in euros. With a factor for reading, it is also read in euros."""
+
+    def __init__(self, stored_as, read_factor=None):
+        self.stored_as = stored_as
+        self.read_factor = read_factor
+
+    def __get__(self, price, owner=None):
+        if price is None:
+            return 0
+        cents = vars(price)[self.stored_as]
+        return cents if self.read_factor is None else cents * self.read_factor
+
+    def __set__(self, price, euros):
+        vars(price)[self.stored_as] = 100 * euros
+
+
+@dataclass
+class Price:
+    net: int = Cents("net")
+    tax: int = Cents("_tax")
+    tip: float = Cents("tip", read_factor=0.01)
+
+
+def test_setter_of_a_field_does_not_convert_the_stored_value_again():
+    assert vars(read_back(Price(5, 1, 2))) == {"net": 500, "_tax": 100, "tip": 200}
+
+
+class Pairs(namedtuple("Pairs", "content")):
+    def __iter__(self):
+        yield "content", self.content
+
+
+def test_named_tuple_that_iterates_over_something_else_keeps_its_fields():
+    assert read_back(Pairs(1)).content == 1
+
+
+class Status(Enum):
+    UNKNOWN = "?"
+
+    @classmethod
+    def _missing_(cls, value):
+        return having(object.__new__(cls), _name_="UNKNOWN", _value_=value)
+
+
+def test_member_that_its_enum_does_not_define_is_refused():
+    assert read_back(Status("?")) is Status.UNKNOWN
+    for value in (Status("paused"), [Status("paused")]):
+        with pytest.raises(UsageError, match="store its value"):
+            TYPED.encode(value)
