@@ -5,8 +5,8 @@ from fractions import Fraction
 
 import pytest
 
-from tests.process.support import WAIT_S
-from zkv import UsageError
+from tests.process.support import WAIT_S, run, succeed
+from zkv import Map, UsageError
 
 pytestmark = pytest.mark.process
 CLUSTER_NODES = 1
@@ -37,6 +37,29 @@ def test_prefix_that_ends_in_a_star_is_refused(kv, name, prefix):
 def test_mirror_of_a_prefix_that_ends_in_a_star_is_refused(kv):
     with pytest.raises(UsageError, match="pass 'user:'"):
         kv.mirror("user:*")
+
+
+def test_map_of_a_prefix_that_ends_in_a_star_is_refused(kv):
+    with pytest.raises(UsageError, match="pass 'user:'"):
+        Map(kv, "user:*")
+
+
+def test_export_of_a_prefix_that_ends_in_a_star_is_refused_and_keeps_the_file(kv, tmp_path):
+    file = tmp_path / "users.jsonl"
+    file.write_text("an earlier export")
+    done = run("client", "export", str(file), "--prefix", "user:*", "--yes", "--manager", kv.manager)
+    assert done.returncode == 2
+    assert "is not a pattern" in done.stderr
+    assert file.read_text() == "an earlier export"
+
+
+@pytest.mark.parametrize("options", [[], ["--bytes"]])
+def test_load_of_a_prefix_that_ends_in_a_star_is_refused(kv, tmp_path, options):
+    file = str(tmp_path / "users.zkv")
+    succeed("admin", "dump", file, "--manager", kv.manager)
+    done = run("admin", "load", file, "--prefix", "user:*", *options, "--yes", "--manager", kv.manager)
+    assert done.returncode == 2
+    assert "is not a pattern" in done.stderr
 
 
 def test_keys_with_a_star_remain_reachable(kv):
