@@ -103,7 +103,7 @@ def test_loop_in_the_reference_moves_saved_jobs_behind_the_new_ones() -> None:
 
 
 def test_queue_delivers_each_job_once_during_node_crashes() -> None:
-    with LocalCluster(3, 3, shards=256, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+    with LocalCluster(3, 3, shards=256, min_in_sync=1, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         seen: list[int] = []
 
         def work(most: int) -> None:
