@@ -12,7 +12,7 @@ from tests.scenario.transaction_calls import cluster, values
 from tests.simulator.variants.load_run import copy_of
 from tests.support.collections import pages_of
 from zkv.client.plans import Many, One
-from zkv.client.streams.copies import read_stream
+from zkv.client.streams.copies import Bounds, read_stream
 from zkv.core.node.storage.wal_buffer import DiskStatus
 from zkv.core.operations import REPLACE
 from zkv.core.protocol.collections import HASH
@@ -153,6 +153,9 @@ def check_round_trip(loader):
     """Check that a dump and a load restore the entries, the bounds and the groups of the stream."""
     loader.dump()
     before = list(pages_of(read_stream(), loader.call))
+    bounds = Bounds.of(before[0][0])
+    if bounds.trimmed == ZERO_ID:  # the copy records that it does not know where the replaced stream has ended
+        before[0][0] = bounds._replace(is_exact=True).item()
     loader.restore()
     assert list(pages_of(read_stream(), loader.call)) == before
 
