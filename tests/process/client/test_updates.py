@@ -136,6 +136,20 @@ def test_method_of_other_stores_is_missing_and_points_to_ours(kind):
             front_end.set("key", "value")
 
 
+@pytest.mark.parametrize("value", [[1], {"a": 1}, {1}])
+def test_update_refuses_none_from_a_function_that_works_in_place(kv, value):
+    kv.put("key", value)
+    with pytest.raises(UsageError, match="returned None"):
+        kv.update("key", lambda old: old.clear())
+    assert kv.get("key") == value
+
+
+def test_update_can_replace_an_immutable_value_with_none(kv):
+    kv.put("key", "ada")
+    assert kv.update("key", lambda old: None) is None
+    assert kv.get("key", "missing") is None
+
+
 def test_update_does_not_change_a_default_that_the_function_mutates(kv):
     def append_one(items):
         items.append(1)

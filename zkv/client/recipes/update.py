@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Hashable
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any, cast
 
@@ -51,6 +51,8 @@ class UpdateOperations:
         no side effects. It must be a plain function, not a coroutine function. If it raises, nothing is written. The
         key keeps its expiry unless `ttl_s` is given.
 
+        Raises UsageError if `function` returns None for a value that it could change in place, such as a list.
+
         `timeout_s` covers all attempts, and at most one result is stored. After an error, such as TimedOut under heavy
         contention, `outcome_unknown` tells whether a result may have been stored.
 
@@ -71,6 +73,11 @@ class UpdateOperations:
         def compute(stored: Any) -> tuple[Any, Any]:
             old = _copy_default(default) if stored is None else self._codec.decode(stored)
             value = function(old)
+            if value is None and not isinstance(old, Hashable):
+                raise UsageError(
+                    f"the function returned None for the {type(old).__name__} under {short(key)}: return the value "
+                    "even if the function changes it in place, or store None with cas"
+                )
             encoded = self._codec.encode(value)
             check_replacement(stored, encoded)
             return value, encoded
