@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 
-class _MisnamedMethod:
+class MisnamedMethod:
     """A placeholder for a method that zkv names differently from other stores.
 
     Looking it up raises AttributeError with a hint.
@@ -23,7 +23,7 @@ class _MisnamedMethod:
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
 
-    def __get__(self, instance: object, owner: type) -> _MisnamedMethod:
+    def __get__(self, instance: object, owner: type) -> MisnamedMethod:
         if instance is None:
             return self  # introspection tools look up every name that dir() lists for a class
         # With name=None, Python does not add its own suggestion ("Did you mean: 'get'?").
@@ -36,8 +36,11 @@ class MethodHints:
     """Points users of other stores to the equivalent methods of zkv."""
 
     if not TYPE_CHECKING:
-        expire = _MisnamedMethod("touch(key, ttl_s)")
+        decr = MisnamedMethod("incr(key, -1)")
+        expire = MisnamedMethod("touch(key, ttl_s)")
+        hset = MisnamedMethod("hash(key).put(field, value)")
+        setex = MisnamedMethod("put(key, value, ttl_s=…)")
 
     def __dir__(self) -> list[str]:
         names = super().__dir__()
-        return [name for name in names if not isinstance(getattr(type(self), name, None), _MisnamedMethod)]
+        return [name for name in names if not isinstance(getattr(type(self), name, None), MisnamedMethod)]

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 from zkv.client.arguments import checked_key, checked_keys, checked_ttl_ms, checked_version
 from zkv.client.collections.factories import AwaitingCollections, BlockingCollections
 from zkv.client.operations import KeyOperations
+from zkv.client.operations.hints import MisnamedMethod
 from zkv.client.plans import (
     Awaiting,
     Blocking,
@@ -57,6 +58,9 @@ class TransactionOperations(KeyOperations, TransactionView):
     _read = operations.GET
     _ack = wire.ACK_DEFAULT
     _numbers = TYPED
+
+    if not TYPE_CHECKING:
+        update = MisnamedMethod("put(key, function(tx.get(key)), keep_ttl=True)")
 
     @operation
     def mget(self, keys: Sequence[Key], default: Any = None) -> Generator[Step, Any, list[Any]]:
@@ -374,7 +378,7 @@ class AsyncTransaction(TransactionOperations, AwaitingCollections, Awaiting):
         return self._async_calls.create(plan)
 
     def _finish(self) -> Generator[Step, Any, None]:
-        self._has_returned = True  # calls that were not awaited may still read, but a write fails the attempt
+        self._has_returned = True  # tasks that were not awaited may still read, but a write fails the attempt
         yield Invoke(self._async_calls.settle)
         yield from super()._finish()
         if self._async_calls.has_running_task:
