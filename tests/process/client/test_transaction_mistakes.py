@@ -63,6 +63,8 @@ def in_task(make):
 
 
 FORGOTTEN = {
+    "read": lambda tx: tx.exists("a"),
+    "read of a collection": lambda tx: tx.hash("hash").get("a"),
     "incr": lambda tx: tx.incr("total"),
     "append": lambda tx: tx.append("log", "line"),
     "touch": lambda tx: tx.touch("order", 60),
@@ -80,7 +82,7 @@ FORGOTTEN = {
 
 
 @pytest.mark.parametrize("name", FORGOTTEN)
-def test_write_that_is_not_awaited_fails_the_transaction(cluster, kv, name):
+def test_call_that_is_not_awaited_fails_the_transaction(cluster, kv, name):
     created = []
 
     async def function(tx):
@@ -121,8 +123,6 @@ async def cancel_in_flight(tx):
 
 
 HARMLESS = {
-    "read": lambda tx: tx.get("a"),
-    "read of a collection": lambda tx: tx.hash("hash").get("a"),
     "read in a task": in_task(lambda tx: tx.get("a")),
     "closed": lambda tx: tx.incr("total").close(),
     "cancelled": lambda tx: asyncio.create_task(tx.incr("total")).cancel() and None,
@@ -130,7 +130,7 @@ HARMLESS = {
 
 
 @pytest.mark.parametrize("name", HARMLESS)
-def test_read_or_withdrawn_write_that_is_not_awaited_is_harmless(cluster, kv, name):
+def test_read_in_a_task_or_withdrawn_write_is_harmless(cluster, kv, name):
     created = []
 
     async def function(tx):
@@ -141,6 +141,11 @@ def test_read_or_withdrawn_write_that_is_not_awaited_is_harmless(cluster, kv, na
     transact_async(cluster, function)
     close_all(created)
     assert kv.keys() == ["order"]
+
+
+def test_update_in_a_transaction_names_the_right_form(kv):
+    with pytest.raises(AttributeError, match="use put"):
+        kv.transact(lambda tx: tx.update("total", abs))
 
 
 def test_put_and_delete_can_be_tasks(cluster, kv):

@@ -1,8 +1,8 @@
 """Track the calls of an `AsyncTransaction`, so that none is left over unnoticed when its function returns.
 
-A call that was not awaited is harmless if it only reads. To tell, the transaction first stops accepting writes, and
-then lets all such calls run: one that tries to write fails the attempt, and so does a task that continues with a write.
-A task that has used the transaction and still runs after that fails the attempt too, since it may write at any time.
+A call that was never awaited fails the attempt. Even a read does, because `if tx.exists(key)` is always true. A task
+may finish its reads after the function has returned, but it fails the attempt if it writes then, or if it still runs
+after them, since it may write at any time.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class AsyncCalls:
         return not all(task.done() or task.cancelling() for task in self._other_tasks)
 
     async def settle(self) -> None:
-        """Wait for the calls in flight, and run those that were never awaited. Each ends by the deadline."""
+        """Wait for the calls in flight, which end by the deadline. Raise UsageError if one was never awaited."""
         await asyncio.sleep(0)  # tasks that have just been created make their first call
         idle_turns = 0
         while self._running or (idle_turns < IDLE_TURNS and not all(task.done() for task in self._other_tasks)):
@@ -80,7 +80,6 @@ class AsyncCalls:
             idle_turns += 1
         unstarted = self._unstarted
         self._unstarted = {}
-        for plan, coroutine in unstarted.items():
+        for coroutine in unstarted.values():
             if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:  # neither closed nor cancelled
-                with suppress(Exception):  # nothing receives its result; the transaction has recorded a refused write
-                    await self._run(plan)
+                raise UsageError("a call on `tx` was not awaited before the function returned: await every call")
