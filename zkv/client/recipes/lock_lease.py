@@ -289,7 +289,7 @@ class LockLease:
             raise LockLost(f"the lock {self.name!r} is no longer held: {reason}")
         if state.lease is not None:
             raise self._not_holder_error()
-        raise UsageError(f"the lock {self.name!r} is not held: acquire() it first")
+        raise UsageError(f"the lock {self.name!r} is not held through this object: acquire() it first")
 
     def _not_holder_error(self) -> UsageError:
         return UsageError(

@@ -41,7 +41,7 @@ from zkv.client.recipes.lock_line import LockLine
 from zkv.client.recipes.lock_state import Claim, HolderTurn
 from zkv.client.recipes.waits import checked_wait_s
 from zkv.client.results import MaybeNone
-from zkv.core.durations import Duration, seconds
+from zkv.core.durations import Duration
 from zkv.errors import LockLost, TimedOut, UsageError, ZkvError
 from zkv.runtime.clock import now_s
 from zkv.runtime.randomness import SYSTEM_RANDOM
@@ -53,10 +53,17 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 0.005
 """The first delay of a caller that waits for another thread or task to release the same object."""
+_BLOCK_HAS_FINISHED: Final = "The `with` block has run to its end. This error comes from the release of its lock."
 
 
 class LockOperations(LockLease):
     """The implementation that `Lock` and `AsyncLock` share."""
+
+    def __init__(
+        self, client: FullClient, name: str, ttl_s: Duration | None, timeout_s: Duration | None = None
+    ) -> None:
+        super().__init__(client, name, ttl_s)
+        self._timeout_s = None if timeout_s is None else checked_wait_s(timeout_s, client.timeout_s)
 
     @property
     def token(self) -> int | MaybeNone:
@@ -89,7 +96,7 @@ class LockOperations(LockLease):
         raise LockLost(f"cannot hand the lock {self.name!r} over: it is not held with the token {token!r}")
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._client, self.name, None if self._is_kept else self.ttl_s)
+        return type(self), (self._client, self.name, None if self._is_kept else self.ttl_s, self._timeout_s)
 
     def _caller(self) -> Caller:
         return caller_in(self._runner())
@@ -120,10 +127,11 @@ class LockOperations(LockLease):
     def acquire(self, timeout_s: Duration | None = None) -> Generator[Step, Any, int]:
         """Acquire the lock and return the fencing token.
 
-        Wait up to `timeout_s` seconds, by default the client's timeout. With `timeout_s=0`, make a single attempt. The
-        call also waits for other threads or tasks that share this object. If the holder has crashed, the lock becomes
-        free once the holder's `ttl_s`, plus the cluster's drift margin, has passed since its last renewal. A
-        call that begins only then may have to wait for up to 0.75 s more, which allows for the error of cluster time.
+        Wait up to `timeout_s` seconds, by default the lock's timeout, or else the client's. With `timeout_s=0`, make a
+        single attempt. The call also waits for other threads or tasks that share this object. If the holder has
+        crashed, the lock becomes free once the holder's `ttl_s`, plus the cluster's drift margin, has passed since its
+        last renewal. A call that begins only then may have to wait for up to 0.75 s more, which allows for the error of
+        cluster time.
 
         Raises TimedOut if the lock does not become free in time, and UsageError if the caller already holds it.
 
@@ -136,7 +144,9 @@ class LockOperations(LockLease):
         """
         caller = self._caller()  # the steps may run in another task, or be cancelled before they start
         self._state.contenders[caller] = False
-        return self._acquire_steps(caller, checked_wait_s(seconds(timeout_s), self._client.timeout_s))
+        if timeout_s is None:
+            timeout_s = self._timeout_s
+        return self._acquire_steps(caller, checked_wait_s(timeout_s, self._client.timeout_s))
 
     @operation
     def renew(self) -> Generator[Step, Any, None]:
@@ -248,8 +258,9 @@ class Lock(LockOperations, Blocking):
             if self._state.lease is not None:
                 self._state.hand_to(self._caller())  # a framework may enter and leave the block in different threads
                 self.release()
-        except ZkvError:
+        except ZkvError as failure:
             if kind is None:  # otherwise let the block's own exception propagate
+                failure.add_note(_BLOCK_HAS_FINISHED)
                 raise
         except BaseException:
             self._abandon()  # the interrupt may have come before `release` started
@@ -316,8 +327,9 @@ class AsyncLock(LockOperations, Awaiting):
                 self._state.hand_to(self._caller())
                 with self._client._cleanups.in_progress():
                     await self.release()
-        except ZkvError:
+        except ZkvError as failure:
             if kind is None:
+                failure.add_note(_BLOCK_HAS_FINISHED)
                 raise
         finally:
             self._state.end_block()

@@ -127,6 +127,6 @@ def checked_wait_s(timeout_s: Duration | None, default_s: float) -> float:
     if timeout_s is None:
         return default_s
     timeout_s = seconds(timeout_s)
-    if not isinstance(timeout_s, int | float) or not timeout_s >= 0:
+    if isinstance(timeout_s, bool) or not isinstance(timeout_s, int | float) or not timeout_s >= 0:
         raise UsageError(f"timeout_s must be a non-negative number of seconds, not {timeout_s!r}")
     return timeout_s

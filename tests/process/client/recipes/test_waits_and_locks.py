@@ -230,3 +230,20 @@ def test_repeated_single_attempts_take_over_from_crashed_holder(kv: Client, othe
         return held(lock)
 
     eventually(take, "it is taken over")
+
+
+def test_with_statement_waits_for_the_timeout_of_the_lock(kv):
+    with kv.lock("report"), pytest.raises(TimedOut, match=r"within 0\.05 s"), kv.lock("report", timeout_s=0.05):
+        pass
+
+
+@pytest.mark.parametrize("blocking", [True, False])
+def test_acquire_refuses_the_flag_of_a_threading_lock(kv, blocking):
+    with pytest.raises(UsageError, match="number of seconds"):
+        kv.lock("report").acquire(blocking)
+
+
+def test_error_at_the_end_of_a_block_says_that_the_work_is_done(kv):
+    with pytest.raises(LockLost) as raised, kv.lock("report", ttl_s=60):
+        kv.flush("")
+    assert "has run to its end" in raised.value.__notes__[0]
