@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from itertools import count
+from pathlib import Path
 
 import pytest
 
@@ -169,10 +170,15 @@ def test_busy_programs_apply_no_write_twice(site):
 
 def test_connections_of_a_gateway_continue(site):
     gateway = site.enter(gateway_in_thread(site.manager))
-    client, watcher, subscriber, waiter, other = (site.enter(RawClient(gateway.port)) for _ in range(5))
+    connections = [site.enter(RawClient(gateway.port)) for _ in range(5)]
+    for connection in connections:
+        assert connection("auth", Path(site.cluster.secret).read_text()) == OK
+    client, watcher, subscriber, waiter, other = connections
     eventually(lambda: client("mset", *"a1b1c1d1") == OK, "the gateway has found the cluster")
     assert watcher("watch", "a") == other("select", 1) == other("mset", *"a1b1c1") == OK
     assert subscriber("subscribe", "news") == [b"subscribe", b"news", 1]
+    client("publish", "news", "before")  # without a stream of messages, the gateway could not rule out a loss
+    assert subscriber.read() == [b"message", b"news", b"before"]
     waiter.send("blpop", "list", 0)
     site.change()
     assert (other("watch", *"abc"), other("dbsize"), client("mset", *"b2c2d2")) == (OK, 3, OK)
