@@ -15,7 +15,7 @@ Invariants:
 - A job that waits for a clean child does not count towards the concurrency, so other jobs do not wait for it.
 - A child in which a job has raised an exception keeps working until its successor is ready, unless it fails every job.
   An earlier attempt may therefore be used up by another job's failure.
-- A child gets jobs only after it has reached the manager.
+- A child gets jobs only after it has reached the manager, and it keeps that connection for the clients of its jobs.
 - A job that gets no child uses no attempt. Neither does one that fails in a child whose zkv has been replaced since its
   start; it runs again in a new child. A child of another release either works or does not start (see `messages`).
 - No child outlives the supervisor.

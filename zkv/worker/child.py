@@ -20,9 +20,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import Final
+from urllib.parse import quote
 
 from zkv._release import FOR_CLIENTS, import_now
 from zkv.client import AsyncClient, Client
+from zkv.core.locations import parse_location
 from zkv.errors import TimedOut, Unavailable, UsageError, ZkvError
 from zkv.runtime.clock import now_s
 from zkv.worker.calls import Call, exit_with
@@ -127,14 +129,18 @@ def _check_result(result: object) -> None:
         raise UsageError("the function has returned a generator, whose code has not run: remove its `yield`")
 
 
-def _wait_for_manager() -> None:
-    """Return when a new client can connect, because the jobs' own clients would fail until then. Raises Unavailable."""
+def _connect(kv: Client | AsyncClient) -> None:
+    """Wait until a client has the shard map. Raises Unavailable.
+
+    The jobs' own clients share its connection. They therefore work even if the manager fails before their first call.
+    """
     until_s = now_s() + OUTAGE_S
     has_warned = False
     while True:
         try:
-            with Client() as probe:
-                probe.locate("zkv:worker")
+            located = kv.locate("zkv:worker")
+            if inspect.isawaitable(located):
+                _await(located)
             return
         except (Unavailable, TimedOut) as error:
             if now_s() >= until_s:
@@ -145,6 +151,15 @@ def _wait_for_manager() -> None:
         except ZkvError:  # the supervisor meets the same error, and reports it
             return
         time.sleep(RETRY_S)
+
+
+def _pass_secret_on(kv: Client) -> None:
+    """Name a client's secret in ZKV_MANAGER. That of a manager on this machine is found only while the manager runs."""
+    url = os.environ.get("ZKV_MANAGER")
+    secret = kv._secret
+    if url and secret and isinstance(secret, str) and parse_location(url).secret is None:
+        separator = "&" if "?" in url else "?"
+        os.environ["ZKV_MANAGER"] = f"{url}{separator}secret={quote(secret)}"
 
 
 def main(channel_fd: int, stack_fd: int, protocol: int) -> None:
@@ -165,10 +180,12 @@ def main(channel_fd: int, stack_fd: int, protocol: int) -> None:
     try:
         with default_logging(options.logs):
             function = load_function(options.function)
-            client_class = AsyncClient if wraps_async(function) else Client
             codec = load(options.codec) if options.codec else options.codec
-            kv = client_class(codec=codec)
-        _wait_for_manager()
+            blocking_kv = Client(codec=codec)
+            kv = AsyncClient(codec=codec) if wraps_async(function) else blocking_kv
+        _connect(blocking_kv)  # an async job may use a blocking client too, as Django's cache does
+        _pass_secret_on(blocking_kv)
+        _connect(kv)
     except (UsageError, Unavailable) as error:
         channel.sendall(encode(error))
         return

@@ -27,7 +27,10 @@ def test_worker_starts_continues_and_stops_during_outages(start, port, tmp_path)
 
 
 def test_new_process_gets_no_job_until_the_manager_is_back(start):
-    with LocalCluster(1, 1, shards=4, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+    with (
+        LocalCluster(1, 1, shards=4, manager_restart=False, **STEADY) as cluster,
+        cluster.client(timeout_s=WAIT_S) as kv,
+    ):
         jobs = kv.queue("q")
         worker = start(cluster.manager, "jobs:plain --queue q --tries 1 --timeout 3")
         jobs.put("first")
@@ -39,6 +42,22 @@ def test_new_process_gets_no_job_until_the_manager_is_back(start):
         eventually(lambda: len(kv.deque("ran")) == 6, "the old process has run the good jobs")
         cluster.restart_manager()
         assert [job.id for job in eventually(jobs.dead, "the bad job has run in a new process")] == ["bad"]
+
+
+@pytest.mark.parametrize("function", ["plain", "awaiting"])
+def test_process_that_has_run_no_job_works_without_the_manager(start, function):
+    with (
+        LocalCluster(1, 1, shards=4, secure=True, manager_restart=False, **STEADY) as cluster,
+        cluster.client(timeout_s=WAIT_S) as kv,
+    ):
+        jobs = kv.queue("q")
+        jobs.counts()
+        worker = start(cluster.manager, f"jobs:{function} --queue q")
+        worker.wait_for_line("1 at a time")
+        cluster.kill("manager")
+        jobs.put_many(["pid", "other"])  # the async function uses a client of each kind
+        eventually(lambda: not any(jobs.counts().values()), "the jobs are done")
+        assert "failed" not in worker.log
 
 
 def test_worker_continues_after_changes_of_the_number_of_shards(start, port, tmp_path):
