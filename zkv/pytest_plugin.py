@@ -67,6 +67,7 @@ class _TestCluster(NamedTuple):
 
 _TEST_CLUSTER: Final = pytest.StashKey[_TestCluster]()
 _IS_RUN_ISOLATED: Final = pytest.StashKey[bool]()
+_HAS_RECORD: Final = pytest.StashKey[bool]()
 _IS_TEST_ISOLATED: Final = pytest.StashKey[bool]()
 
 
@@ -114,6 +115,7 @@ def zkv_cluster(
         else:
             cluster = stack.enter_context(LocalCluster(**wanted.cluster))
         request.node.stash[_TEST_CLUSTER] = _TestCluster(cluster, wanted.client)
+        _keep_record(request.config)  # the test may have requested this fixture while it runs
         stack.enter_context(_clients_reach(cluster))
         yield cluster
 
@@ -146,7 +148,10 @@ def _zkv_shared() -> Iterator[_SharedClusters]:
 
 
 def allow_cluster(address: str) -> None:
-    """Let the isolated tests of this run reach a cluster that they have not started, such as one in a container."""
+    """Let the isolated tests of this run reach a cluster that they have not started, such as one in a container.
+
+    The address must list all managers that the clients name.
+    """
     from zkv import UsageError
     from zkv.core.locations import parse_location
     from zkv.runtime.client.isolation import allow
@@ -177,11 +182,24 @@ def _isolate_if_wanted(config: pytest.Config) -> None:
         stack.enter_context(_clients_reach(None))
 
 
+def _keep_record(config: pytest.Config) -> None:
+    """Let the processes that isolated tests start stay isolated until the end of the run."""
+    from zkv.runtime.client.isolation import kept_record
+
+    if _HAS_RECORD not in config.stash:
+        config.stash[_HAS_RECORD] = True
+        stack = ExitStack()
+        config.add_cleanup(stack.close)
+        stack.enter_context(kept_record())
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Isolate a test that asks for a cluster, together with the fixtures of a wider scope that it sets up."""
     is_isolated = "zkv_cluster" in getattr(item, "fixturenames", ())
     item.config.stash[_IS_TEST_ISOLATED] = is_isolated
+    if is_isolated:
+        _keep_record(item.config)
     with _isolation(os.devnull) if is_isolated else nullcontext():
         return (yield)
 
@@ -216,12 +234,13 @@ def _zkv_isolation(request: pytest.FixtureRequest) -> Iterator[None]:
 @contextmanager
 def _isolation(run_dir: str) -> Iterator[None]:
     """Refuse the clusters that the tests have not started, even to the clients that are already connected."""
+    from zkv.core.settings import managers_in
     from zkv.runtime.client.isolation import is_allowed, isolated
     from zkv.runtime.client.shared_connections import connected_managers, disconnect_from
 
     with isolated(run_dir, is_test=True):
         for managers in connected_managers():
-            if not is_allowed(managers):
+            if not all(map(is_allowed, managers_in(managers))):
                 disconnect_from(managers)
         yield
 

@@ -360,6 +360,7 @@ def test_before(further):
 def test_with_cluster(wide, further, zkv_client):
     assert kv.incr("visits") == 1
     refuses(named)
+    refuses(zkv.Client(f"{{zkv_client.manager}},{{named.manager}}"))
     assert further.incr("visits") == 2
 
     def run(*words, **variables):
@@ -373,8 +374,55 @@ def test_with_cluster(wide, further, zkv_client):
 def test_after():
     assert [name for name in os.environ if "ZKV_" in name] == ["ZKV_RUN_DIR"]
     assert (kv.incr("visits"), named.incr("visits")) == (3, 4)
+    subprocess.run([sys.executable, "-m", "zkv", "client", "--timeout", "30", "get", "visits"], check=True)
 """)
     project.runpytest_subprocess("-p", "zkv", "-o", "zkv_isolate=false").assert_outcomes(passed=3)
     with developers_cluster.client(timeout_s=30) as kv:
         assert kv.get("visits") == 4
         kv.delete("visits")
+
+
+def test_server_that_outlives_its_test_stays_isolated(
+    project: pytest.Pytester, developers_cluster: LocalCluster
+) -> None:
+    project.makepyfile(
+        server="""
+import sys, zkv
+
+for line in sys.stdin:
+    try:
+        with zkv.Client(line.strip(), timeout_s=30) as kv:
+            print(kv.ping(), flush=True)
+    except zkv.ZkvError as error:
+        print(error, flush=True)
+""",
+        test_servers=f"""
+import subprocess, sys
+import pytest, zkv
+
+def server():
+    with subprocess.Popen([sys.executable, "server.py"], stdin=-1, stdout=-1, text=True) as process:
+        def ask(manager):
+            print(manager, file=process.stdin, flush=True)
+            return process.stdout.readline()
+
+        yield ask
+
+used = pytest.fixture(server, scope="module", name="used")
+unused = pytest.fixture(server, scope="module", name="unused")
+
+@pytest.fixture(scope="module")
+def further():
+    with zkv.LocalCluster(1, shards=4, start_timeout_s=60) as cluster:
+        yield cluster
+
+def test_with_cluster(used, unused, further, zkv_cluster):
+    assert "isolated" in used({developers_cluster.manager!r})
+
+def test_without_cluster(used, unused, further):
+    for ask in (used, unused):
+        assert "isolated" in ask({developers_cluster.manager!r})
+        assert "True" in ask(further.manager)
+""",
+    )
+    project.runpytest_subprocess("-p", "zkv", "-o", "zkv_isolate=false").assert_outcomes(passed=2)

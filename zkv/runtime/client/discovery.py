@@ -75,14 +75,17 @@ _PATH_LIMIT_BYTES: Final = 100
 def check_found(managers: str) -> None:
     """Raise ManagerUnreachable if this process is isolated from a cluster that a search has found."""
     isolation = current_isolation()
-    if isolation is None or is_allowed(managers):
+    if isolation is None:
         return
-    if _is_same_cluster(managers, _manager_in(isolation.run_dir) or ""):  # it may run on other machines
-        return
-    if all(map(_is_free, managers_in(managers))):
-        return  # a manager that was started in the background may not be listening yet
-    advice = _ADVICE_FOR_TESTS if isolation.is_test else _ADVICE_FOR_SCRATCH
-    raise _certainly_unreachable(advice.format(managers))
+    for manager in managers_in(managers):  # a client uses whichever of them answers
+        if is_allowed(manager):
+            continue
+        if _is_same_cluster(manager, _manager_in(isolation.run_dir) or ""):  # it may run on other machines
+            continue
+        if _is_free(manager):
+            continue  # a manager that was started in the background may not be listening yet
+        advice = _ADVICE_FOR_TESTS if isolation.is_test else _ADVICE_FOR_SCRATCH
+        raise _certainly_unreachable(advice.format(manager))
 
 
 def check_named(managers: str) -> None:

@@ -7,6 +7,9 @@ Variables cannot carry this rule, because a `.env` file overwrites them and tox 
 therefore keeps a *record*, which is a directory named after that process. Its descendants find the record by looking
 at their ancestors. A variable serves only the orphans, and systems without /proc.
 
+The record has a *rule* only while the isolation is in force. pytest keeps it without one between two isolated tests. A
+process that such a test has started then stays isolated, but one that another test starts is not.
+
 `zkv-client` starts a new process for each operation, so this module avoids slow imports.
 """
 
@@ -41,6 +44,8 @@ class Isolation(NamedTuple):
 
 _entered: Final[list[Isolation]] = []
 """The isolations that this process has set up, with the innermost one last."""
+_own_records: Final[list[str]] = []
+"""The record of this process, while it keeps one."""
 _allowed: Final[set[str]] = set()
 """The endpoints of the allowed managers that this process knows, also from before its isolation."""
 
@@ -55,66 +60,84 @@ def current_isolation() -> Isolation | None:
     try:
         with open(f"{record}/rule", "rb") as file:
             return Isolation(*json.load(file))
-    except OSError:  # the isolation has ended
-        return None
+    except OSError:
+        is_between_tests = os.path.isdir(record)
+        return Isolation(os.devnull, is_test=True, record=record) if is_between_tests else None
+
+
+@contextmanager
+def kept_record() -> Iterator[str]:
+    """Keep the record of this process until the outermost such block ends, and yield its path. Raises OSError."""
+    import shutil
+
+    if _own_records:
+        yield _own_records[0]
+        return
+    _read_allowed()
+    record = _create_record()
+    _own_records.append(record)
+    try:
+        _append_allowed(record, sorted(_allowed))
+        yield record
+    finally:
+        _own_records.clear()
+        shutil.rmtree(record, ignore_errors=True)
 
 
 @contextmanager
 def isolated(run_dir: str, *, is_test: bool) -> Iterator[Isolation]:
     """Isolate this process and the programs that it starts, until the block ends. Raises OSError."""
-    import shutil
-
     outer = current_isolation()
-    _read_allowed()
-    is_first = not _entered
-    record = _create_record() if is_first else _entered[-1].record
-    isolation = Isolation(run_dir, is_test or (outer is not None and outer.is_test), record)
     outer_variable = os.environ.get(RECORD_ENV)
-    _entered.append(isolation)
-    try:
-        _write_rule(isolation)
-        if is_first:
-            _append_allowed(record, sorted(_allowed))
-        os.environ[RECORD_ENV] = record
-        yield isolation
-    finally:
-        _read_allowed()  # a cluster that a child has started may serve later tests too
-        _entered.pop()
-        if outer_variable is None:
-            os.environ.pop(RECORD_ENV, None)
-        else:
-            os.environ[RECORD_ENV] = outer_variable
-        if is_first:
-            shutil.rmtree(record, ignore_errors=True)
-        else:
-            _write_rule(_entered[-1])
+    with kept_record() as record:
+        isolation = Isolation(run_dir, is_test or (outer is not None and outer.is_test), record)
+        _entered.append(isolation)
+        try:
+            _write_rule(isolation)
+            os.environ[RECORD_ENV] = record
+            yield isolation
+        finally:
+            _entered.pop()
+            if outer_variable is None:
+                os.environ.pop(RECORD_ENV, None)
+            else:
+                os.environ[RECORD_ENV] = outer_variable
+            if _entered:
+                _write_rule(_entered[-1])
+            else:
+                with suppress(FileNotFoundError):
+                    os.remove(f"{record}/rule")
 
 
 def allow(managers: str) -> None:
     """Allow a cluster in the present isolation, and in all later ones that this process sets up."""
     endpoints = managers_in(managers)
     _allowed.update(endpoints)
-    isolation = current_isolation()
-    if isolation is not None:
+    for record in _records_in_use():
         with suppress(OSError):  # the isolation has just ended
-            _append_allowed(isolation.record, endpoints)
+            _append_allowed(record, endpoints)
 
 
-def is_allowed(managers: str) -> bool:
-    """Return whether one of these managers belongs to an allowed cluster."""
+def is_allowed(manager: str) -> bool:
+    """Return whether the manager at one endpoint belongs to an allowed cluster."""
     _read_allowed()
-    for host, port in map(split_endpoint, managers_in(managers)):
-        for endpoint in _allowed.copy():
-            if split_endpoint(endpoint)[1] == port and leads_to(host, endpoint):
-                return True
-    return False
+    host, port = split_endpoint(manager)
+    return any(split_endpoint(endpoint)[1] == port and leads_to(host, endpoint) for endpoint in _allowed.copy())
+
+
+def _records_in_use() -> set[str]:
+    """Return the record that this process keeps, and that of the process which has isolated it."""
+    return {*_own_records, _inherited_record()} - {""}
 
 
 @cache
 def _inherited_record() -> str:
     """Return the record of the nearest ancestor that has one, or "" if this process was started outside isolation."""
     records = [f"{_RECORD_PREFIX}{pid}-{start_time}" for pid, start_time in ancestors()]
-    for record in [*records, os.environ.get(RECORD_ENV, "")]:
+    named = os.environ.get(RECORD_ENV, "")
+    for record in [*records, named]:
+        if record != named and not os.path.exists(f"{record}/rule"):  # a test without isolation may be running
+            continue
         with suppress(OSError):
             if os.lstat(record).st_uid == os.geteuid():  # every account can write to /tmp
                 return record
@@ -145,7 +168,6 @@ def _append_allowed(record: str, endpoints: list[str]) -> None:
 
 def _read_allowed() -> None:
     """Learn the clusters that other processes of the isolation have allowed."""
-    isolation = current_isolation()
-    if isolation is not None:
-        with suppress(OSError), open(f"{isolation.record}/allowed", encoding="utf-8") as file:
+    for record in _records_in_use():
+        with suppress(OSError), open(f"{record}/allowed", encoding="utf-8") as file:
             _allowed.update(line.strip() for line in file if line.endswith("\n"))
