@@ -201,6 +201,15 @@ def test_follower_starts_at_any_time(kv):
     assert [kv.poll(kv.follow(after)) for after in ("1", "3", "7")] == ["a", "b", None]
 
 
+def test_follower_resumes_from_the_position_of_one_that_has_started_at_a_time(kv):
+    kv.stream().add("a", id="2-0")
+    follower = kv.follow("3")
+    assert kv.poll(follower) is None
+    kv.stream().add("b", id="4-0")
+    assert kv.poll(kv.follow(follower.position)) == "b"
+    assert (kv.poll(follower), follower.position) == ("b", "4-0")
+
+
 def test_follower_resumes_after_an_entry_that_was_discarded_or_trimmed(kv):
     ids = kv.stream().add_many("abcd")
     kv.stream().trim(3)
