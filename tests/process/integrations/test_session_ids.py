@@ -1,13 +1,19 @@
 """A session's id from before a login gives no access after it, and a logout ends every id."""
 
+import secrets
+import time
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 from tests.process.integrations.support import django_site, log_in, visit
-from tests.process.support import STEADY, eventually
-from zkv import LocalCluster
+from tests.process.support import STEADY, WAIT_S, eventually
+from zkv import Client, LocalCluster
 from zkv.integrations.clients import close_all
 from zkv.integrations.django import SessionStore
 from zkv.integrations.starlette import store
+from zkv.integrations.starlette.common import hashed
+from zkv.integrations.starlette.contents import Session
 
 pytestmark = pytest.mark.process
 
@@ -70,12 +76,62 @@ def test_id_lasts_until_the_browser_has_sent_the_next_one(url, monkeypatch):
     assert contents(url, second) == {"user": "ada", "page": 1}
 
 
-@pytest.mark.parametrize("log_out", [lambda session: session.pop("user"), lambda session: session.update(user=None)])
-def test_id_that_has_lost_an_item_expires_without_a_further_request(url, monkeypatch, log_out):
+@pytest.mark.parametrize("remove", [lambda session: session.pop("flash"), lambda session: session.update(flash=None)])
+def test_lost_response_to_the_removal_of_an_item_logs_nobody_out(url, monkeypatch, remove):
     monkeypatch.setattr(store, "GRACE_S", 0.001)
-    first = change(url, "", user="ada", language="en")
-    visit(url, first, log_out)
-    eventually(lambda: not contents(url, first), "the first id has expired")
+    first = change(url, "", user="ada", flash="Welcome")
+    visit(url, first, remove)
+    time.sleep(0.1)
+    assert contents(url, first)["user"] == "ada"
+
+
+def test_request_that_only_extends_the_session_does_not_undo_a_parallel_login(url):
+    first = change(url, "", language="en")
+    assert visit(url, first, Session.mark_modified)[1] == first
+    change(url, first, user="ada")
+    assert visit(url, first, Session.mark_modified)[1] is None
+
+
+def test_session_is_extended_again_after_a_lost_response(url, monkeypatch):
+    monkeypatch.setattr(store, "GRACE_S", 0.001)
+    first = change(url, "", user="ada")
+    change(url, first, page=1)
+    eventually(lambda: visit(url, first, Session.mark_modified)[1] == first, "the cookie is set again")
+
+
+@pytest.fixture
+def plain_id(url):
+    """The id of a session that was stored without versions."""
+    token = secrets.token_urlsafe(32)
+    with Client(url, timeout_s=WAIT_S) as kv:
+        kv.put(f"starlette:session:session:{hashed(token)}", {"user": "ada"}, ttl_s=600)
+    return token
+
+
+def test_id_without_versions_lasts_until_the_browser_has_sent_the_next_one(url, plain_id, monkeypatch):
+    monkeypatch.setattr(store, "GRACE_S", 0.001)
+    change(url, plain_id, page=1)
+    parallel = change(url, plain_id, page=2)
+    assert contents(url, plain_id) == {"user": "ada"}
+    assert contents(url, parallel) == {"user": "ada", "page": 2}
+    eventually(lambda: not contents(url, plain_id), "the first id has expired")
+    assert contents(url, parallel) == {"user": "ada", "page": 2}
+
+
+@pytest.mark.parametrize("used", range(3))
+def test_logout_ends_an_id_without_versions_and_its_successors(url, plain_id, used):
+    tokens = [plain_id, change(url, plain_id, page=1), change(url, plain_id, page=2)]
+    visit(url, tokens[used], Session.clear)
+    assert [contents(url, token) for token in tokens] == [{}, {}, {}]
+
+
+def test_slow_request_does_not_undo_the_logout_of_an_id_without_versions(url, plain_id):
+    def change_after_logout(session):
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(visit, url, plain_id, Session.clear).result()
+        session["page"] = 1
+
+    assert visit(url, plain_id, change_after_logout)[1] is None
 
 
 def test_django_ends_the_id_from_before_a_login(url):

@@ -50,4 +50,6 @@ def test_stored_sessions_stay_logged_in(url):
     assert visit(url, UNBOUND_ID, log_in, domain="shop.test")[1] == UNBOUND_ID
     _, changed = visit(url, UNBOUND_ID, lambda session: session.update(role="admin"), domain="shop.test")
     assert visit(url, changed, domain="shop.test")[0] == {"user": "ada", "role": "admin"}
+    assert visit(url, UNBOUND_ID, domain="shop.test")[0] == {"user": "ada"}
+    visit(url, changed, lambda session: session.clear(), domain="shop.test")
     assert visit(url, UNBOUND_ID, domain="shop.test")[0] == {}

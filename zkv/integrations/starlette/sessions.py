@@ -46,8 +46,9 @@ class SessionMiddleware:
 
     Each change of the contents gives the cookie a new id, so an id from before a login never sees the login. For the
     sake of parallel requests, the previous id keeps its old contents until 30 seconds after the browser has first sent
-    the new one. If an item was removed, the 30 seconds begin at once. `request.session.clear()` and `renew_session` end
-    all earlier ids immediately.
+    the new one. If the browser never does so, as after a lost response, both ids last until they expire.
+    `request.session.clear()` and `renew_session` end all earlier ids immediately. Removing an item does not, unless it
+    was the last one.
 
     `secret_key` is optional. Reading a session does not save it; call `request.session.mark_modified()` to extend its
     life.
@@ -183,8 +184,10 @@ class SessionMiddleware:
             return self._cookie("null", 0)
         elif session.renews:
             new = await self._store.replace(token, dict(session))
+        elif session == before:
+            new = await self._store.refresh(token, dict(session))
         else:
-            new = await self._store.save(token, before, dict(session))
+            new = await self._store.save(token, dict(session))
         return None if new is None else self._cookie(new, self._max_age_s)
 
     def _cookie(self, token: str, max_age: int | None) -> str:

@@ -8,7 +8,10 @@ contents from before it.
   session both exist. A logout deletes the session's key, which ends all versions at once.
 - A version is *retired* when the browser first sends its successor, and then expires after `GRACE_S`. Retiring it
   earlier would log out a browser that has not received the response with the new id.
-- An id without the part SESSION has only one key. Its first change begins a new session.
+- For `GRACE_S` after a version has got a successor, it is *superseded*. A request that only extends it then sets no
+  cookie, because that would replace the newer id in the browser.
+- A *plain* id has no parts, and needs only the key of its version. Its first change creates the session's key, whose
+  value names that key for the logout.
 """
 
 from __future__ import annotations
@@ -44,11 +47,11 @@ class SessionStore:
         """Return the contents for an id, which are empty if the id is not valid."""
         keys = [self._key(token), self._session_key(token), self._predecessor_key(token)]
         contents, session, predecessor = await self.kv.mget(keys, read="primary")
-        if contents is None or session is None:
+        if contents is None or (session is None and not _is_plain(token)):
             return {}
         if predecessor is not None:
             with suppress(ZkvError):  # the next request tries again
-                await self._retire(predecessor)
+                await self.kv.touch(predecessor, self._grace_s)
                 await self.kv.delete(self._predecessor_key(token))
         return dict(contents)
 
@@ -67,35 +70,47 @@ class SessionStore:
         await self.end(new)
         return None
 
-    async def save(self, token: str, before: dict[str, Any], contents: dict[str, Any]) -> str | None:
-        """Save a session and restart its expiry. Return the id for these contents, or None if the session has ended."""
-        if contents == before:
-            is_saved = await self.kv.put(self._key(token), contents, if_present=True, ttl_s=self.ttl_s)
-            return token if is_saved and await self._extend(token) else None
-        session = _session_of(token)
-        if session is None:
-            return await self.replace(token, contents)
-        new = _new_id(session)
+    async def refresh(self, token: str, contents: dict[str, Any]) -> str | None:
+        """Restart the expiry of an unchanged version. Return its id, or None if it has ended or is superseded."""
+        if await self.kv.get(self._superseded_key(token), read="primary"):
+            return None
+        if not await self.kv.put(self._key(token), contents, if_present=True, ttl_s=self.ttl_s):
+            return None
+        return token if await self._extend(token) or _is_plain(token) else None
+
+    async def save(self, token: str, contents: dict[str, Any]) -> str | None:
+        """Save a new version. Return its id, or None if the session has ended."""
+        new = _new_id(_session_of(token))
         await self.kv.mput({self._key(new): contents, self._predecessor_key(new): self._key(token)}, ttl_s=self.ttl_s)
-        if not await self._extend(new):
+        is_open = await self._extend(new)
+        if not is_open and _is_plain(token):
+            await self.kv.put(self._session_key(new), self._key(token), ttl_s=self.ttl_s)
+            is_open = await self.kv.get(self._key(token), read="primary") is not None  # a logout may have intervened
+        if not is_open:
             await self.end(new)
             return None
-        if _may_be_logout(before, contents):
-            await self._retire(self._key(token))  # the browser may never send the new id
+        await self.kv.put(self._superseded_key(token), True, ttl_s=self._grace_s)
         return new
 
     async def end(self, token: str) -> bool:
         """Make all ids of a session invalid. Return whether the session existed."""
+        # The key of a plain id goes first, so that `save` cannot create the session's key again.
+        if _is_plain(token):
+            plain_key = self._key(token)
+        else:
+            plain_key = await self.kv.get(self._session_key(token), read="primary")
+        had_plain_id = isinstance(plain_key, str) and (await self.kv.delete(plain_key)).existed
         deleted = await self.kv.delete(self._session_key(token))
         await self.kv.mdelete([self._key(token), self._predecessor_key(token)])
-        return deleted.existed
+        return deleted.existed or had_plain_id
 
     async def _extend(self, token: str) -> bool:
-        """Restart the expiry of a session. Return whether it exists."""
+        """Restart the expiry of a session. Return whether its key exists."""
         return await self.kv.touch(self._session_key(token), self.ttl_s) is not None
 
-    async def _retire(self, key: str) -> None:
-        await self.kv.touch(key, min(GRACE_S, self.ttl_s))
+    @property
+    def _grace_s(self) -> float:
+        return min(GRACE_S, self.ttl_s)
 
     def _key(self, token: str) -> str:
         """Return the key of a version. The id is hashed, so that a list of keys does not reveal valid cookies."""
@@ -108,27 +123,25 @@ class SessionStore:
 
     def _session_key(self, token: str) -> str:
         """Return the key without which no version of this id's session is valid."""
-        session = _session_of(token)
-        return self._key(token) if session is None else f"{self._key(BOUND_ID_PREFIX + session)}:open"
+        return f"{self._key(BOUND_ID_PREFIX + _session_of(token))}:open"
 
     def _predecessor_key(self, token: str) -> str:
         """Return the key that names the preceding version, until that one is retired."""
         return f"{self._key(token)}:predecessor"
+
+    def _superseded_key(self, token: str) -> str:
+        """Return the key that exists while this version is superseded."""
+        return f"{self._key(token)}:superseded"
 
 
 def _new_id(session: str) -> str:
     return f"{BOUND_ID_PREFIX}{session}.{secrets.token_urlsafe(32)}"
 
 
-def _session_of(token: str) -> str | None:
-    parts = token.split(".")
-    return parts[1] if len(parts) == 3 else None
+def _is_plain(token: str) -> bool:
+    return token.count(".") != 2
 
 
-def _may_be_logout(before: dict[str, Any], contents: dict[str, Any]) -> bool:
-    """Return whether an item was removed, or was set to None or False."""
-    for name, old in before.items():
-        new = contents.get(name)
-        if new is not old and (new is None or new is False):
-            return True
-    return False
+def _session_of(token: str) -> str:
+    """Return the part SESSION of an id and of its successors."""
+    return hashed(f"session:{token}")[:32] if _is_plain(token) else token.split(".")[1]
