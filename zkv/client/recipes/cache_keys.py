@@ -32,6 +32,8 @@ from zkv.values.models.field_types import Wrapped, is_standard, wrapped
 from zkv.values.models.state import is_model, record_of
 
 _SCRIPTS: Final = ("__main__", "__mp_main__")
+_SHARED_MODULE_NAMES: Final = (*_SCRIPTS, "__console__", "<run_path>", None)
+"""What unrelated programs have as their module's name. `exec` may give a function no module."""
 _STANDARD_MODULES: Final = frozenset(("builtins", "datetime", "decimal", "uuid", "numpy"))
 _DEFINITIONS: Final[dict[str, bytes]] = {}
 """Function name -> fingerprint of the first function that this process cached under it."""
@@ -166,9 +168,9 @@ def cache_name(function: Any, key: Callable[..., Any] | None) -> str:
         raise UsageError("cannot derive a unique cache name for a lambda, nested function or bound method: pass name=")
     module = function.__module__
     fingerprint = _fingerprint((function, key), set())
-    if module is None or module in _SCRIPTS:  # all scripts are __main__, and `exec` may give a function no module
-        path = getattr(sys.modules.get(module), "__file__", None)
-        if not path or path == "<stdin>":
+    if module in _SHARED_MODULE_NAMES:
+        path = _script_of(function)
+        if not path:
             raise UsageError(
                 f"cannot derive a unique cache name for {function.__qualname__} in a program without a file, such as a "
                 f'notebook: pass one that no other function uses, as in name="PROJECT.{function.__qualname__}"'
@@ -176,6 +178,16 @@ def cache_name(function: Any, key: Callable[..., Any] | None) -> str:
         module = os.path.realpath(path)[-500:]
     name = f"{module}.{function.__qualname__}"
     return name if _DEFINITIONS.setdefault(name, fingerprint) == fingerprint else f"{name}#{fingerprint.hex()}"
+
+
+def _script_of(function: Any) -> str | None:
+    """Return the path of the script that defines a function, or None if its code has not come from a file."""
+    inner = inspect.unwrap(function)
+    if not inspect.isfunction(inner):
+        return getattr(sys.modules.get(function.__module__), "__file__", None)
+    if inner.__code__.co_filename.startswith("<"):
+        return None
+    return inner.__globals__.get("__file__")  # `__main__` may be a tool that runs the script, such as a profiler
 
 
 def _fingerprint(value: Any, seen: set[int]) -> bytes:

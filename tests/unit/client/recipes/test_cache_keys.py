@@ -101,6 +101,7 @@ from zkv.client.recipes.cache_keys import cache_name
 SUBJECT = "sales"
 def load(year):
     return SUBJECT, year in {"this", "next", "last"}
+
 print(cache_name(load, None))
 """
 
@@ -110,13 +111,21 @@ def name_in(script):
     return subprocess.check_output([sys.executable, script], text=True).strip()
 
 
-@pytest.mark.parametrize("arguments", [["-c", PROGRAM], ["-"]])
+@pytest.mark.parametrize("arguments", [["-c", PROGRAM], ["-"], ["-m", "code"], ["-m", "asyncio"]])
 def test_function_of_a_program_without_a_file_needs_a_name(arguments):
     variables = os.environ | {"JPY_SESSION_NAME": "Untitled.ipynb"}  # which child processes inherit
     command = [sys.executable, *arguments]
     run = subprocess.run(command, input=PROGRAM, env=variables, capture_output=True, text=True, check=False)
     assert "UsageError" in run.stderr
     assert "name=" in run.stderr
+
+
+def test_script_that_a_tool_runs_is_not_named_after_the_tool(tmp_path):
+    script = tmp_path / "report.py"
+    script.write_text(PROGRAM)
+    for tool in (["-m", "cProfile", "-o", os.devnull], ["-c", "import runpy, sys; runpy.run_path(sys.argv[1])"]):
+        name = subprocess.check_output([sys.executable, *tool, script], text=True)
+        assert name.strip() == f"{script.resolve()}.load"
 
 
 def test_function_of_a_script_is_named_after_its_path(tmp_path):
