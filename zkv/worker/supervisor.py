@@ -167,10 +167,7 @@ class Supervisor:
                         break
         await self._namespace_check.check()
         if series is not None:  # only now, or a job that outlasts its period would keep the burst from ending
-            try:
-                await series.advance()
-            except _TEMPORARY as error:
-                log.warning("cannot add the next periodic job: %s", error)
+            await series.advance()  # an error ends the worker, because the next burst will find no job
         self._stop()
 
     def _is_idle_since(self, time_s: float) -> bool:

@@ -9,6 +9,7 @@ import pytest
 from tests.sim.test_call_costs import QuietPrograms
 from tests.support.hosts import on_host, outage
 from zkv.client.recipes.queues.layout import QueueKeys
+from zkv.errors import OutOfMemory
 from zkv.runtime.clock import now_s
 from zkv.worker import periodic
 from zkv.worker.periodic import Series
@@ -242,3 +243,13 @@ async def test_burst_runs_the_due_job_and_adds_the_next_even_if_the_run_outlasts
     call.finish()
     await worker.ended
     assert await waiting(part) == 4
+
+
+@on_cluster
+async def test_burst_that_cannot_add_the_next_job_fails(part, start_worker, monkeypatch):
+    async def refuse(self):
+        raise OutOfMemory("the node is full")
+
+    monkeypatch.setattr(Series, "advance", refuse)
+    with pytest.raises(OutOfMemory):
+        await start_worker(part, schedule=Interval(1), burst=True).ended
