@@ -19,7 +19,8 @@ def run(kv, work, tmp_path):
     def run(module, values, options="", status=0):
         (tmp_path / "app.py").write_text(dedent(module))
         kv.queue("q").put_many(values)
-        log = work(f"app:run --queue q --tries 1 --burst --timeout 60 {options}").finish(status)
+        tries = "" if "--tries" in options else "--tries 1"
+        log = work(f"app:run --queue q {tries} --burst --timeout 60 {options}").finish(status)
         return {job.value: job.error.type for job in kv.queue("q").dead()}, log
 
     return run
