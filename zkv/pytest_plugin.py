@@ -196,7 +196,7 @@ def _keep_record(config: pytest.Config) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Isolate a test that asks for a cluster, together with the fixtures of a wider scope that it sets up."""
-    is_isolated = "zkv_cluster" in getattr(item, "fixturenames", ())
+    is_isolated = "zkv_cluster" in getattr(item, "fixturenames", ()) or item.get_closest_marker("zkv") is not None
     item.config.stash[_IS_TEST_ISOLATED] = is_isolated
     if is_isolated:
         _keep_record(item.config)

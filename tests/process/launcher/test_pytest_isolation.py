@@ -382,6 +382,18 @@ def test_after():
         kv.delete("visits")
 
 
+def test_marker_without_a_fixture_reaches_no_cluster(project: pytest.Pytester) -> None:
+    project.makepyfile("""
+import pytest, zkv
+
+@pytest.mark.zkv(nodes=1)
+def test_marked():
+    with pytest.raises(zkv.ManagerUnreachable, match="zkv_cluster"), zkv.Client(timeout_s=30) as kv:
+        kv.put("leak", 1)
+""")
+    project.runpytest_subprocess("-p", "zkv", "-o", "zkv_isolate=false").assert_outcomes(passed=1)
+
+
 def test_server_that_outlives_its_test_stays_isolated(
     project: pytest.Pytester, developers_cluster: LocalCluster
 ) -> None:
