@@ -41,11 +41,16 @@ def with_async_client(manager, function):
 
 def visit(manager, token="", view=len, **options):
     """Call `view` with the session of one request. Return the session and the id that the response sets, or None."""
+    return visit_page(manager, token, lambda request: view(request.session), **options)
+
+
+def visit_page(manager, token, page, **options):
+    """Do what `visit` does, for a function that takes the request."""
     cookie = f"{options.get('session_cookie', 'session')}={token}"
     scope, sent = {"type": "http", "headers": [(b"cookie", cookie.encode())]}, asyncio.Queue()
 
     async def app(scope, receive, send):
-        view(Request(scope).session)
+        page(Request(scope))
         await Response()(scope, receive, send)
 
     with_async_client(manager, lambda kv: SessionMiddleware(app, kv, **options)(scope, sent.get, sent.put))

@@ -6,9 +6,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.process.integrations.support import django_site, log_in, visit
+from tests.process.integrations.support import django_site, log_in, visit, visit_page
 from tests.process.support import STEADY, WAIT_S, eventually
-from zkv import Client, LocalCluster
+from zkv import Client, LocalCluster, ZkvError
+from zkv.codecs import PickleCodec
 from zkv.integrations.clients import close_all
 from zkv.integrations.django import SessionStore
 from zkv.integrations.starlette import store
@@ -64,6 +65,20 @@ def test_logout_ends_all_ids_of_the_session(url, message):
     parallel = change(url, first, page=2)
     _, last = visit(url, second, log_out)
     assert [contents(url, token) for token in (first, second, parallel, last)] == [{}, {}, {}, message]
+
+
+def test_replacing_the_session_in_the_scope_is_a_logout(url):
+    token = change(url, "", user="ada")
+    visit_page(url, token, lambda request: request.scope.update(session={}))
+    assert contents(url, token) == {}
+
+
+def test_undecodable_session_fails_only_the_pages_that_use_it(url):
+    with Client(url, timeout_s=WAIT_S, codec=PickleCodec()) as kv:
+        kv.put(f"starlette:session:session:{hashed('pickled')}", {"pages": range(3)})
+    assert visit_page(url, "pickled", lambda request: request.headers)[1] is None
+    with pytest.raises(ZkvError, match="codec"):
+        visit(url, "pickled")
 
 
 def test_id_lasts_until_the_browser_has_sent_the_next_one(url, monkeypatch):

@@ -53,10 +53,10 @@ class SessionMiddleware:
     `secret_key` is optional. Reading a session does not save it; call `request.session.mark_modified()` to extend its
     life.
 
-    If a session cannot be read because of an outage, the request goes on, and any use of the session raises TimedOut or
-    Unavailable. Until a read succeeds again, requests wait for only a quarter of a second. If a session cannot be
-    saved, the page's response is dropped, and its background tasks may not run. Both errors reach the application's
-    exception handlers, unless a middleware that was added after this one uses the session.
+    If a session cannot be read or decoded, the request goes on, and any use of the session raises that error. In an
+    outage it is TimedOut or Unavailable, and requests wait for only a quarter of a second until a read succeeds again.
+    If a session cannot be saved, the page's response is dropped, and its background tasks may not run. Both errors
+    reach the application's exception handlers, unless a middleware that was added after this one uses the session.
     """
 
     app: ASGIApp
@@ -102,7 +102,7 @@ class SessionMiddleware:
         try:
             before = await self._read(token) if token else {}
             session = Session(deepcopy(before))
-        except (TimedOut, Unavailable) as error:
+        except ZkvError as error:
             session = UnreadSession(error)
         scope["session"] = session
         save_error: ZkvError | None = None
@@ -117,6 +117,9 @@ class SessionMiddleware:
                     headers.add_vary_header("Cookie")
                 try:
                     if isinstance(session, Session):
+                        if scope["session"] is not session:  # a logout, as in `request.scope["session"] = {}`
+                            session.clear()
+                            session.update(scope["session"])
                         cookie = await self._save_changes(token, before, session)
                         if cookie:
                             headers.append("Set-Cookie", cookie)
