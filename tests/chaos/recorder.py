@@ -18,7 +18,7 @@ import asyncio
 import threading
 import time
 import zlib
-from collections import Counter, defaultdict, deque
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -29,6 +29,7 @@ import msgpack
 
 from tests.checkers.linearizability import NOT_DONE, NOT_REPORTED, OK, UNKNOWN, replaced_value
 from zkv.client import AsyncClient, Client, PutResult
+from zkv.client.results import UNKNOWN_VERSION
 from zkv.client.translate import listed_values
 from zkv.core import operations
 from zkv.core.client.calls import Call, OpResult
@@ -48,7 +49,6 @@ KEY_KINDS: Final = ("plain", "raw", "ttl", "count", "log")
 """Key prefixes. "raw" keys are bytes. `tests.checkers.linearizability` has additional checks for the last three."""
 UNRECORDED: Final = frozenset((operations.WATCH, *operations.STEPS))
 """Requests that name a shard instead of a key. Clients that wait for a lock send steps of transactions."""
-REMEMBERED_PREPARES: Final = 4096
 FLUSH_BYTES: Final = 32 * 1024
 """A group's buffered rows are written to its file when they reach this size."""
 KNOWN_LIMIT: Final = 20_000
@@ -174,8 +174,6 @@ class Recorder:
         """Groups that are no longer recorded, because their keys are being deleted."""
         self._lock = threading.Lock()
         self._buffers: dict[str, bytearray] = defaultdict(bytearray)
-        self._prepared: deque[int] = deque(maxlen=REMEMBERED_PREPARES)
-        """The versions of the last PREPAREs."""
 
     def now_ms(self) -> float:
         """Return the time since the start of the test."""
@@ -202,8 +200,6 @@ class Recorder:
         end_ms = self.now_ms()
         if call.op in (operations.SCAN, operations.SURVEY):
             self._take_pages(call, start_ms, end_ms)
-        elif call.op == operations.PREPARE:
-            self._prepared.extend(versions)
         elif call.op not in UNRECORDED:
             self._take_operations(call, start_ms, end_ms)
 
@@ -223,9 +219,8 @@ class Recorder:
         for place, (key, value) in enumerate(items.items()):
             row = self._row(operations.PUT, key, start_ms, TYPED.encode(value))
             if not isinstance(ended, ZkvError):
-                # A write has the version of its PREPARE if its shard did not report its own after the commit.
                 version = ended[place].version
-                row = row._replace(end_ms=end_ms, outcome=OK, version=None if version in self._prepared else version)
+                row = row._replace(end_ms=end_ms, outcome=OK, version=None if version == UNKNOWN_VERSION else version)
             elif not ended.outcome_unknown:
                 row = row._replace(end_ms=end_ms, outcome=NOT_DONE)
             self.row(row)

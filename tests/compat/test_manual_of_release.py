@@ -30,6 +30,8 @@ CORRECTIONS = [
     ("docs/operating/running.md", "--eviction lru --oldest-client 0.2", "--eviction lru"),
     # Servers that have data need a secret. The changelog has this step.
     ("docs/operating/resharding.md", "unset ZKV_SECRET_FILE &&", "export ZKV_SECRET_FILE=~/.local/share/zkv/secret &&"),
+    # A cached function that no file defines needs a name. The changelog has this step.
+    ("zkv/client/sync_client.py", "@kv.cached(ttl_s=60)", '@kv.cached(ttl_s=60, name="square")'),
 ]
 """The file, old text and new text of each intended difference, with its reason.
 

@@ -116,7 +116,7 @@ def test_worker_waits_for_a_package_that_is_half_installed(cluster, jobs, site):
     install(site)
     with working(cluster, jobs, site):
         (site / "zkv/worker/calls.py").write_text("def")
-        run(jobs, "crashes")
+        jobs.put("crashes")
         eventually(lambda: "trying again" in (site / "log").read_text(), "a child fails to start")
         shutil.copy(ROOT / "zkv/worker/calls.py", site / "zkv/worker")
         run(jobs, "good")

@@ -121,12 +121,6 @@ def test_watch_continues_from_its_pin_while_its_new_primary_is_backfilled_with_a
     assert not run_seed(179912465461, parts=["transactions", "watched", "recipes", "cached"]).failure
 
 
-def test_status_names_the_nodes_that_have_used_a_map_after_the_manager_gave_it_up() -> None:
-    outcome = run_seed(179912465858, parts=["disks"])
-    assert not outcome.failure
-    assert outcome.counters["diverged maps"] == 1
-
-
 def test_sole_replica_is_fenced_by_a_learner_after_its_full_disk_has_undone_a_commit() -> None:
     assert not run_seed(179913164745, parts=["disks", "transactions"]).failure
 

@@ -353,7 +353,7 @@ class CountingWatch:
 def test_watch_has_no_gap_or_duplicate_during_node_crashes(front_end: FrontEnd) -> None:
     """Every node has all shards with their whole history, so the watch must not be lost."""
     with (
-        LocalCluster(nodes=3, replicas=3, shards=64, **STEADY) as cluster,
+        LocalCluster(nodes=3, replicas=3, min_in_sync=1, shards=64, **STEADY) as cluster,
         front_end.open(cluster.manager, timeout_s=WAIT_S) as kv,
         ThreadPoolExecutor(1) as pool,
     ):

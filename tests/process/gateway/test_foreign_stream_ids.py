@@ -16,16 +16,18 @@ def cluster(tmp_path_factory):
 
 def test_missing_and_new_streams_show_no_id_of_another_namespace(cluster, kv, ask):
     with cluster.client(namespace="shop", timeout_s=WAIT_S) as shop:
+        last_ids = []
         for number in range(LISTED + 1):
-            shop.stream(f"order:{number}").add("paid", id="770000-4711")
+            last_ids.append(shop.stream(f"order:{number}").add_many(["paid"] * 48)[-1])
             shop.delete(f"order:{number}")
-        eventually(lambda: shop.stream("missing").last_id() == "770000-4711", "the shard has forgotten a stream")
+        eventually(lambda: shop.stream("missing").last_id() in last_ids, "the shard has forgotten a stream")
     kv.stream("python").group("g")
     commands = ["XGROUP CREATE grouped g $ MKSTREAM", "XADD automatic * a 1", *["XADD explicit 5-* a 1"] * 2]
     commands += ["XADD explicit 1-1 a 1", "XREAD BLOCK 1 STREAMS missing $"]
     names = ["missing", "python", "grouped", "automatic", "explicit"]
     commands += [text.format(name) for name in names for text in ("XINFO STREAM {} FULL", "XINFO GROUPS {}")]
-    assert "770000-47" not in repr([ask(*command.split()) for command in commands])
+    replies = repr([ask(*command.split()) for command in commands])
+    assert not [last_id for last_id in last_ids if last_id in replies]
     assert [kv.stream(name).last_id() for name in names if name != "automatic"] == ["0-0", "0-0", "0-0", "5-1"]
     for name in names:
         with kv.stream(name).follow(from_start=True) as follower:

@@ -24,6 +24,7 @@ def kinds_in_source():
         for node in nodes
         if isinstance(node, ast.Call)
         and ast.unparse(node.func).rpartition(".")[2] in REPORTING_FUNCTIONS
+        and node.args
         and isinstance(node.args[0], ast.Constant)
     }
 
