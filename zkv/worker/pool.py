@@ -28,7 +28,7 @@ from zkv.worker.starting import IMPORT_S, RESTART_S, START_ERRORS, start_child, 
 MAX_PROCESSES: Final = 256
 MAX_SHARED_PROCESSES: Final = 4
 """The limit of an async function's regular children, of which long jobs may keep several alive, and of its spares."""
-PAUSE_FACTOR: Final = 9
+PAUSE_FACTOR: Final = 19
 """A pause lasts this many times as long as the imports before it."""
 BROKEN_STREAK: Final = 32
 """A child is retired without waiting for its successor when this many jobs have failed in a row."""
