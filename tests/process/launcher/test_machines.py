@@ -214,7 +214,7 @@ def test_logs_of_other_machines_are_json(site: Site, on: str) -> None:
     def loggers() -> set[str]:
         return {json.loads(line)["logger"] for line in site.run("cat .zkv/default/*.log").splitlines()}
 
-    start = f"echo alpha > hosts; zkv-launch start --on {on} --nodes 1 --detach --log-format json"
+    start = f"echo alpha > hosts; zkv-launch start --on {on} --nodes 1 --durability none --detach --log-format json"
     site.run(f"{start} && zkv-launch stop")
     assert loggers() >= {"zkv.launcher", "zkv.manager", "zkv.node"}
     wait_until_idle(site)
