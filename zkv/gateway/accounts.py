@@ -110,6 +110,11 @@ class Account:
             self._databases[number] = Database(client)
         return self._databases[number]
 
+    async def connect(self) -> None:
+        """Fetch the shard map and the cluster version, so that commands need no manager and use that version."""
+        with suppress(ZkvError):
+            await self.database().client.locate("", timeout_s=limits.DEADLINE_S)
+
     async def is_rejected(self) -> bool:
         """Return whether a node rejects the secret itself. This needs no manager, and is False if no node answers.
 
@@ -192,6 +197,8 @@ class Accounts:
                 self.anonymous = None
                 self._withdraw(anonymous)
         else:
+            if self.anonymous is not None:
+                await self.anonymous.connect()
             self.has_secret = bool(self.has_secret)
 
     async def _is_secret_needed(self) -> bool:
@@ -234,7 +241,7 @@ class Accounts:
             del self._logins[secret]
 
     async def _open(self, secret: SecretText) -> Account:
-        """Return a new account. It fetches the shard map at once, so that it can do without the manager afterwards."""
+        """Return a new account."""
         await self._check(secret)
         if len(self._users) >= limits.ACCOUNTS:
             raise CommandError(f"ERR the gateway already serves {limits.ACCOUNTS} different credentials")
@@ -243,8 +250,7 @@ class Accounts:
         if account.user and of_user >= share_of(limits.ACCOUNTS):
             raise CommandError(f"ERR {account.describe_share('credentials')}")
         self._users[secret] = account
-        with suppress(ZkvError):
-            await account.database().client.locate("", timeout_s=limits.DEADLINE_S)
+        await account.connect()
         return account
 
     def _user_of(self, secret: SecretText) -> Hashable:

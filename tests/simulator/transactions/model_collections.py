@@ -297,7 +297,8 @@ class ModelSortedSet(ModelCollection):
     def range_by_rank(
         self, start: int | None = None, stop: int | None = None, *, reverse: bool = False
     ) -> list[Scored]:
-        return sorted(self.items.items(), key=lambda item: (item[1], order(item[0])), reverse=reverse)[start:stop]
+        items = sorted(self.items.items(), key=lambda item: (item[1], order_among_equal_scores(item[0])))
+        return items[:: -1 if reverse else 1][start:stop]
 
     def range_by_score(
         self, *bounds: float | None, reverse: bool = False, limit: int | None = None, offset: int = 0, **excluded: bool
@@ -341,6 +342,13 @@ def order(name: Name) -> tuple[int, Name]:
     if type(name) is str:
         return 1, name
     return 2, name
+
+
+def order_among_equal_scores(name: Name) -> tuple[bool, Name, bool]:
+    """Return the sort key of a member. Bytes and strs are ordered together by their bytes, and numbers come last."""
+    if type(name) is str:
+        return False, name.encode(), True
+    return type(name) is not bytes, name, False
 
 
 def _by_name(items: dict[Name, Any]) -> list[tuple[Name, Any]]:

@@ -8,12 +8,15 @@ from numbers import Integral, Real
 from typing import Any
 
 from zkv.core.keys import Element, pack_element, unpack_elements
+from zkv.core.protocol.spellings import ByText
 from zkv.errors import UsageError
 from zkv.values.codes import short
 
 
 def packed_element(element: Element, role: str) -> bytes:
     """Return a field, member or score in packed form. Raise UsageError if it is invalid."""
+    if type(element) is ByText:
+        return element.packed()
     try:
         return pack_element(element)
     except ValueError as error:

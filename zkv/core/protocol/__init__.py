@@ -6,6 +6,8 @@ ttls        the forms of a time to live
 steps       the steps of a transaction, and its stored records and intents
 collections the header of a collection, and the calls on it
 inline      a header that holds the members of a small hash or set
+places      the order of the items of a sorted set
+spellings   how a Redis client finds a field, member or item of any type
 streams     the ids of a stream's entries, its stored state, and the result of a read
 groups      how a stream stores its consumer groups, and the results of their verbs
 replacements how a load builds a collection aside, and swaps it in

@@ -4,6 +4,7 @@ strings, keys, scans           strings; keys of any kind and their expiry; the c
 bitmaps                        the bits of strings; `string_plans` has what it shares with `strings`
 subsequences                   LCS
 hashes, sets, sorted_sets/     those collections; `members` has what they share
+names                          the search for a field, member or item by its text
 lists, streams/                those collections
 hyperloglogs, sorting          PFADD, PFCOUNT and PFMERGE; SORT
 pops, blocking/                the pops of lists and sorted sets, and those that wait for an item

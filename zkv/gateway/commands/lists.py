@@ -10,12 +10,13 @@ from zkv import AsyncClient, AsyncTransaction
 from zkv.client import for_gateway
 from zkv.core.protocol.collections import MAX_ITEMS
 from zkv.gateway import limits
+from zkv.gateway.commands.names import sought
 from zkv.gateway.commands.pops import ListPop, at_least, first_of, items, keys_and_count
 from zkv.gateway.commands.splitting import removal, splittable, with_items
 from zkv.gateway.execution.database import Database
 from zkv.gateway.execution.plans import KeyCommand, Plan, TransactionCommand
 from zkv.gateway.failures import SYNTAX, wrong_arity
-from zkv.gateway.formats.data import Name, all_stored, integer, stored
+from zkv.gateway.formats.data import Name, all_stored, bulk, integer, stored
 from zkv.gateway.resp.replies import NULL_ARRAY, OK, CommandError, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, TWO_KEYS, command
@@ -88,7 +89,7 @@ def linsert(session: Session, key: bytes, where: bytes, pivot: bytes, value: byt
     async def run(tx: AsyncTransaction) -> Reply:
         deque = tx.deque(name)
         try:
-            index = await deque.index(for_gateway.as_stored(stored(pivot)))
+            index = await deque.index(for_gateway.as_stored(sought(session, pivot)))
         except ValueError as error:
             if type(error) is not ValueError:  # some errors of zkv are ValueErrors
                 raise
@@ -146,10 +147,16 @@ def _only(values: Sequence[Any]) -> Reply:
     return items(values)[0] if values else None
 
 
+def _has_text(item: Any, text: bytes) -> bool:
+    try:
+        return bulk(item) == text
+    except CommandError:  # such as a dict
+        return False
+
+
 @command("lpos")
 def lpos(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
     name = stored(key)
-    wanted = stored(value)
     rank = 1
     count = None
     most = 0
@@ -185,9 +192,7 @@ def lpos(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
             indices = indices[MAX_ITEMS:]
             stop = None if page.stop < 0 else page.stop  # in a slice, -1 would stand for the last item
             values = await deque.get(slice(page.start, stop, page.step))
-            found += (
-                at for at, item in zip(page, values, strict=True) if type(item) is type(wanted) and item == wanted
-            )
+            found += (at for at, item in zip(page, values, strict=True) if _has_text(item, value))
         if count is None:
             return next(iter(found[skipped:]), None)
         return found[skipped:needed]
@@ -202,11 +207,11 @@ def lpos(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
 def lrem(session: Session, key: bytes, count: bytes, value: bytes) -> Plan:
     name = stored(key)
     most = integer(count)
-    sought = for_gateway.as_stored(stored(value))
-    call = KeyCommand(name, lambda kv: kv.deque(name).discard(sought, abs(most) or None, reverse=most < 0), int)
+    wanted = for_gateway.as_stored(sought(session, value))
+    call = KeyCommand(name, lambda kv: kv.deque(name).discard(wanted, abs(most) or None, reverse=most < 0), int)
     if 0 < abs(most) <= limits.ATOMIC_ENTRIES:
         return removal(call)
-    return removal(call, lambda client: client.deque(name).count(sought))
+    return removal(call, lambda client: client.deque(name).count(wanted))
 
 
 @command("ltrim", "write")

@@ -17,6 +17,7 @@ from zkv.client.for_gateway import checked_key
 from zkv.errors import UsageError, WrongType
 from zkv.gateway import limits
 from zkv.gateway.commands.copies import opened, stored_in
+from zkv.gateway.commands.names import by_text
 from zkv.gateway.execution.database import Database
 from zkv.gateway.execution.plans import Plan, TransactionCommand
 from zkv.gateway.failures import SYNTAX, WRONG_TYPE, unreadable
@@ -178,7 +179,8 @@ async def _look_up(tx: AsyncTransaction, pattern: bytes, items: Sequence[bytes])
     keys = await _converted(key_of, items)
     distinct = [key for key in dict.fromkeys(keys) if key is not None]
     if name:
-        texts = await _read_fields(tx, distinct, stored(name))
+        (field,) = by_text(tx, [stored(name)])
+        texts = await _read_fields(tx, distinct, field)
     else:
         texts = await _read_strings(tx, distinct)
     by_key: dict[Name | None, bytes | None] = dict(zip(distinct, texts, strict=True))

@@ -16,7 +16,6 @@ from typing import Any, TypeVar
 from zkv import AsyncClient, AsyncTransaction
 from zkv.errors import TooLarge, ZkvError
 from zkv.gateway import limits
-from zkv.gateway.commands.members import text_of
 from zkv.gateway.execution.database import Database, execute_inside
 from zkv.gateway.execution.plans import Alone, KeyCommand, KeyCommands, TransactionCommand
 from zkv.gateway.formats.data import Name
@@ -117,7 +116,7 @@ def _largest(items: Sequence[Any]) -> list[Any]:
     columns = zip(*items, strict=True) if type(items[0]) is tuple else [items]
     for column in columns:
         if type(column[0]) is not float:
-            texts = list(map(text_of, column))
+            texts = [name.encode() if isinstance(name, str) else name for name in column]
             lengths = list(map(len, texts))
             packed_lengths = [len(text) + text.count(0) for text in texts]
             found += (items[sizes.index(max(sizes))] for sizes in (lengths, packed_lengths))

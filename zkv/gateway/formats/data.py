@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from decimal import Decimal
 from math import isinf
 from typing import Any, Final
 
+from zkv.core.protocol.spellings import decimal_text
 from zkv.gateway.failures import NOT_FLOAT, NOT_INTEGER, unreadable, wrong_arity
-from zkv.gateway.resp.replies import CommandError, float_text
+from zkv.gateway.resp.replies import CommandError
 
 Name = str | bytes
 """A key, field or member."""
@@ -46,12 +46,6 @@ def bulk(value: Any) -> bytes | None:
     if kind is float:
         return decimal_text(value)
     raise unreadable(value)
-
-
-def decimal_text(number: float) -> bytes:
-    """Return a number as INCRBYFLOAT writes it. Unlike a score, it never has an exponent."""
-    text = float_text(number)
-    return format(Decimal(text.decode()), "f").encode() if b"e" in text else text
 
 
 def bulks(values: Iterable[Any]) -> list[bytes | None]:

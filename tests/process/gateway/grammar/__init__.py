@@ -15,7 +15,7 @@ from tests.support.gateway import Typed
 WORDS = {
     "key": [b"a", b"b", b"c", "é".encode(), b"\xff"],
     "value": [b"", b"x", b"y", b"0", b"7", b"-3", b"1.5", b"007", "ü".encode(), b"\xfe\x00", b"9223372036854775807"],
-    "name": [b"", b"m", b"n", b"o", b"10", "ß".encode()],
+    "name": [b"", b"m", b"n", b"o", b"10", "ß".encode(), b"n\xff"],
     "index": [b"0", b"1", b"2", b"-1", b"-2", b"5", b"-100", b"100"],
     "count": [b"0", b"1", b"2", b"3", b"50"],
     "junk": [b"", b"x", b"-1", b"1.5", b" 1", b"+1", b"nan", b"99999999999999999999", b"-9223372036854775808", b"\xff"],

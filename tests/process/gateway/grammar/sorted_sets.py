@@ -8,8 +8,7 @@ WORDS = {
     "lex": [b"-", b"+", b"[", b"[m", b"(m", b"[n", b"(o", b"[m\xff", b"(\xc3", b"[\xff", "[ß".encode()],
     "weight": [b"1", b"2", b"0", b"0.5"],
 }
-# Redis defines ranges by name only for equal scores, so those have a key of their own. The set algebra avoids the plain
-# sets of <key>, whose members need not be UTF-8 and would then be ordered differently.
+# Redis defines ranges by name only for equal scores, so those have a key of their own.
 TEMPLATES = [
     *["zadd <zkey> <score> <name> [<score> <name> <score> <name>]"] * 4,
     "zadd <key> <score> <name>",
@@ -63,11 +62,10 @@ NORMALIZERS["zrandmember"] = lambda request, reply: chosen(
 
 
 def is_plain(request):
-    """Return whether a write keeps members UTF-8, scores short, and the scores of `names` equal."""
+    """Return whether a write keeps scores short, and the scores of `names` equal."""
     has_equal_scores = request[1] != b"names" or request[-3:] == [b"weights", b"0", b"0"]
-    return b"\xff" not in request[2:] and has_short_numbers(request) and has_equal_scores
+    return has_short_numbers(request) and has_equal_scores
 
 
 COMPARABLE = dict.fromkeys(["zadd", "zincrby", "zunion", "zinter", "zdiff", "zunionstore", "zinterstore"], is_plain)
-COMPARABLE["sadd"] = lambda request: request[1] != b"plain" or b"\xff" not in request
 COMPARABLE |= dict.fromkeys(["zrangebylex", "zrevrangebylex"], lambda request: request[1] == b"names")

@@ -6,6 +6,8 @@ These modules say what each verb does to a collection. `execution` calls them, a
 - `member_order`: searches its members in order.
 - `hashes`, `deques`, `sets`, `sorted_sets`, `queues`, `streams`: the members of each kind, and a function for each
   verb.
+- `score_order`: searches the items of a sorted set by score.
+- `names_by_text`: finds a field or member for a gateway, whatever its type.
 - `job_lines`: the jobs of a work queue, and the lines in which they wait.
 - `claims`: the steps in the life of a claim, which queues and consumer groups share.
 - `group_runs`: the record, the consumers and the pending entries of a stream's consumer group.

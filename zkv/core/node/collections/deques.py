@@ -18,6 +18,7 @@ from zkv.core.node.collections.collection import FIRST, CallFailed, Collection, 
 from zkv.core.node.storage.recent_pops import Place, Pops
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import BRIEF_ITEMS, MAX_ITEMS, is_text_or_number
+from zkv.core.protocol.spellings import spellings_of
 
 _NUMBER_BYTES: Final = 8
 _ZERO: Final = 2**62
@@ -143,14 +144,23 @@ def scan(
     return values, _rest(deque, indices[len(values) :])
 
 
+def _matches(values: Sequence[Any], sought: Any) -> list[int]:
+    """Return the indices of the values that equal `sought`. A list stands for the spellings of its only text."""
+    if type(sought) is not list:
+        return [at for at, value in enumerate(values) if value == sought]
+    spellings = spellings_of(sought[0])
+    return [at for at, value in enumerate(values) if value in spellings and type(value) is not bool]
+
+
 def index(
     deque: Collection, value: Any, start: int | None, stop: int | None, rest: Rest | None
 ) -> tuple[int | None, Rest | None]:
     """Search the next page of a slice. Return the first index of `value` or None, and the rest."""
     indices = _indices(deque, slice(start, stop), rest)
     _, values = _read(deque, indices)
-    if value in values:
-        return indices[values.index(value)], None
+    found = _matches(values, value)
+    if found:
+        return indices[found[0]], None
     deque.is_unmet = True
     return None, _rest(deque, indices[len(values) :])
 
@@ -158,7 +168,7 @@ def index(
 def count(deque: Collection, value: Any, rest: Rest | None) -> tuple[int, Rest | None]:
     """Return how often `value` occurs in the next page, and the rest."""
     values, rest = scan(deque, None, None, 1, rest)
-    return values.count(value), rest
+    return len(_matches(values, value)), rest
 
 
 # --- writes -----------------------------------------------------------------------------------------------------------
@@ -268,7 +278,7 @@ def remove(
     step = -1 if reverse else 1
     indices = _indices(deque, slice(None, None, step), rest)
     positions, values = _read(deque, indices)
-    found = [at for at, item in enumerate(values) if item == value][:most][:BRIEF_ITEMS]
+    found = _matches(values, value)[:most][:BRIEF_ITEMS]
     searched = found[-1] + 1 if len(found) == BRIEF_ITEMS else len(values)
     rest = None if len(found) == most else _rest(deque, indices[searched:])
     _delete(deque, [positions[at] for at in found])

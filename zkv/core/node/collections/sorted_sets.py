@@ -1,21 +1,20 @@
 """The verbs of a sorted set. Each item is two members: M + member -> score, and O + score + member, for the order.
 
-A *place* is a packed score followed by a packed member. The bounds of an interval are compared with places, and the
-interval includes `low` but not `high`. Ranks count from the lowest place, or with `reverse` from the highest. The
-verbs that end in `members` compare and order by the packed member alone.
+The bounds of an interval are compared with places (`zkv.core.protocol.places`), and the interval includes `low` but not
+`high`. Ranks count from the lowest place, or with `reverse` from the highest. The verbs that end in `members` compare
+and order by the packed member alone.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any
 
 from zkv.core.keys import END, NUMBER_BYTES, pack_number
 from zkv.core.node.collections.collection import FIRST, Collection
 from zkv.core.node.collections.hashes import sum_of
+from zkv.core.node.collections.score_order import ORDER, ScoreOrder
 from zkv.core.protocol.collections import IF_ABSENT, IF_GREATER, IF_LESS, IF_PRESENT, SCORE, SCORED_ITEMS
-
-_ORDER: Final = b"O"
 
 Page = tuple[list[bytes], int]
 Removal = tuple[int, bytes | None, int]
@@ -23,7 +22,7 @@ Removal = tuple[int, bytes | None, int]
 
 
 def _order_suffix(member: bytes, number: float) -> bytes:
-    return _ORDER + pack_number(number) + member
+    return ORDER + pack_number(number) + member
 
 
 def score(scores: Collection, member: bytes) -> Any:
@@ -36,13 +35,14 @@ def rank(scores: Collection, member: bytes, reverse: bool) -> int | None:
     number = score(scores, member)
     if number is None:
         return None
-    below = scores.count(_ORDER, _order_suffix(member, number))
+    below = ScoreOrder(scores).rank(pack_number(number) + member)
     return scores.length - 1 - below if reverse else below
 
 
 def count(scores: Collection, low: bytes, high: bytes) -> int:
     """Return the number of items in an interval."""
-    return scores.count(_ORDER + low, _ORDER + high)
+    order = ScoreOrder(scores)
+    return max(0, order.rank(high) - order.rank(low))
 
 
 def count_members(scores: Collection, low: bytes, high: bytes) -> int:
@@ -50,12 +50,28 @@ def count_members(scores: Collection, low: bytes, high: bytes) -> int:
     return scores.count(SCORE + low, SCORE + high)
 
 
-def _slice(scores: Collection, order: bytes, low: bytes, high: bytes, wanted: slice, reverse: bool) -> Page:
-    """Return the first names of a slice of an interval in one of the two orders, and the number of the others."""
-    total = scores.length if (low, high) == (b"", END) else scores.count(order + low, order + high)
-    low = order + low
-    high = order + high
-    ranks = range(total)[wanted]
+def page(scores: Collection, low: bytes, high: bytes, start: int | None, stop: int | None, reverse: bool) -> Page:
+    """Return the first places of a slice of an interval, and the number of the slice's remaining items."""
+    order = ScoreOrder(scores)
+    below = order.rank(low) if low else 0
+    end = scores.length if high == END else order.rank(high)
+    ranks = range(end - below)[start:stop]
+    if ranks and ranks.start:
+        if reverse:
+            high = order.nth(end - ranks.start)
+        else:
+            low = order.nth(below + ranks.start)
+    places = order.page(low, high, len(ranks), reverse=reverse)
+    scores.is_partial = len(places) < len(ranks)
+    return places, len(ranks) - len(places)
+
+
+def members(scores: Collection, low: bytes, high: bytes, start: int | None, stop: int | None, reverse: bool) -> Page:
+    """Do what `page` does in the order of the members."""
+    total = scores.length if (low, high) == (b"", END) else count_members(scores, low, high)
+    low = SCORE + low
+    high = SCORE + high
+    ranks = range(total)[start:stop]
     if ranks and ranks.start:
         if reverse:
             high = scores.nth(low, total - 1 - ranks.start) + FIRST
@@ -63,18 +79,7 @@ def _slice(scores: Collection, order: bytes, low: bytes, high: bytes, wanted: sl
             low = scores.nth(low, ranks.start)
     found = scores.page(low, high, len(ranks), reverse=reverse)
     scores.is_partial = len(found) < len(ranks)
-    return [suffix[len(order) :] for suffix in found], len(ranks) - len(found)
-
-
-def page(scores: Collection, low: bytes, high: bytes, start: int | None, stop: int | None, reverse: bool) -> Page:
-    """Return the first places of a slice of an interval, and the number of the slice's remaining items."""
-    return _slice(scores, _ORDER, low, high, slice(start, stop), reverse)
-
-
-def members(scores: Collection, low: bytes, high: bytes, start: int | None, stop: int | None, reverse: bool) -> Page:
-    """Do what `page` does in the order of the members."""
-    names, remaining = _slice(scores, SCORE, low, high, slice(start, stop), reverse)
-    return [pack_number(score(scores, member)) + member for member in names], remaining
+    return [pack_number(scores.get(suffix)) + suffix[len(SCORE) :] for suffix in found], len(ranks) - len(found)
 
 
 def update(scores: Collection, items: Sequence[tuple[bytes, float]]) -> int:
@@ -149,7 +154,7 @@ def remove(scores: Collection, names: Sequence[bytes]) -> int:
 def _remove_places(scores: Collection, places: Sequence[bytes], remaining: int = 0) -> Removal:
     for place in places:
         scores.delete(SCORE + place[NUMBER_BYTES:])
-        scores.delete(_ORDER + place)
+        scores.delete(ORDER + place)
     scores.length -= len(places)
     last = places[-1] if places else None
     return len(places), last, remaining
@@ -175,7 +180,6 @@ def remove_members(
 
 def pop(scores: Collection, most: int, reverse: bool) -> list[bytes]:
     """Remove and return a page of up to `most` of the lowest places, or with `reverse` of the highest."""
-    found = scores.page(_ORDER, _ORDER + END, min(most, SCORED_ITEMS), reverse=reverse)
-    places = [suffix[len(_ORDER) :] for suffix in found]
+    places = ScoreOrder(scores).page(b"", END, min(most, SCORED_ITEMS), reverse=reverse)
     _remove_places(scores, places)
     return places

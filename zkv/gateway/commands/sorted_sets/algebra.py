@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from itertools import compress
 from math import inf, isnan
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Any, Final, NamedTuple
 
 from zkv import AsyncTransaction
@@ -19,6 +19,7 @@ from zkv.errors import WrongType
 from zkv.gateway import limits
 from zkv.gateway.commands.copies import stored_in
 from zkv.gateway.commands.members import at_least, scored, text_of
+from zkv.gateway.commands.names import by_text, comparable, original
 from zkv.gateway.execution.plans import Plan, TransactionCommand
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.formats.data import Name, all_stored, integer, real, stored
@@ -27,6 +28,7 @@ from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
 
 _Scores = dict[Any, float]
+"""The keys are members as `comparable` returns them."""
 _Aggregate = Callable[[float, float], float]
 _LOOKUP_COST: Final = 16
 """Looking up the score of one member takes about as long as reading this many members."""
@@ -96,8 +98,8 @@ async def _read(tx: AsyncTransaction, source: _Input) -> _Scores:
     if not source.length:
         return {}
     if not source.has_scores:
-        return dict.fromkeys(await tx.set(source.key).copy(), 1.0)
-    return {member: float(score) for member, score in await tx.sorted_set(source.key).range_by_rank()}
+        return dict.fromkeys(map(comparable, await tx.set(source.key).copy()), 1.0)
+    return {comparable(member): float(score) for member, score in await tx.sorted_set(source.key).range_by_rank()}
 
 
 async def _look_up(tx: AsyncTransaction, source: _Input, wanted: Collection[Any]) -> _Scores:
@@ -107,11 +109,12 @@ async def _look_up(tx: AsyncTransaction, source: _Input, wanted: Collection[Any]
         return await _read(tx, source)
     members = list(wanted)
     if not source.has_scores:
-        return dict.fromkeys(compress(members, await tx.set(source.key).contains_many(members)), 1.0)
+        return dict.fromkeys(compress(members, await tx.set(source.key).contains_many(by_text(tx, members))), 1.0)
     found = _Scores()
     for start in range(0, len(members), _LOOKUPS_AT_ONCE):
         part = members[start : start + _LOOKUPS_AT_ONCE]
-        scores = await asyncio.gather(*map(tx.sorted_set(source.key).score, part), return_exceptions=True)
+        lookups = map(tx.sorted_set(source.key).score, by_text(tx, part))
+        scores = await asyncio.gather(*lookups, return_exceptions=True)
         for member, score in zip(part, scores, strict=True):
             if isinstance(score, BaseException):  # raised only now, so that no lookup outlives the attempt
                 raise score
@@ -193,14 +196,15 @@ def _plan(
 
     async def compute(tx: AsyncTransaction) -> list[Any]:
         result, _ = await combine(tx)
-        return list(result.items())
+        return [(original(member), score) for member, score in result.items()]
 
     async def body(tx: AsyncTransaction) -> Reply:
         result, options = await combine(tx)
         if b"limit" in allowed:
             return min(len(result), options.limit or len(result))
-        items = sorted(result.items(), key=lambda item: (item[1], text_of(item[0])))
-        return scored(items) if options.with_scores else [text_of(member) for member, _ in items]
+        texts = {text_of(original(member)): score for member, score in result.items()}
+        items = sorted(texts.items(), key=itemgetter(1, 0))
+        return scored(items) if options.with_scores else [text for text, _ in items]
 
     if destination is None:
         return TransactionCommand(keys, body)

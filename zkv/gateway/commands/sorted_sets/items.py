@@ -9,11 +9,12 @@ from typing import Final
 from zkv import AsyncTransaction
 from zkv.gateway.commands.lists import is_first_of
 from zkv.gateway.commands.members import Choice, pop_count, scored, unless_failed
+from zkv.gateway.commands.names import all_sought, sought
 from zkv.gateway.commands.pops import SortedPop, first_of, keys_and_count
 from zkv.gateway.commands.splitting import with_items
 from zkv.gateway.execution.plans import KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.formats.data import Name, all_stored, real, stored
+from zkv.gateway.formats.data import Name, real, stored
 from zkv.gateway.resp.replies import CommandError, Pairs, Reply
 from zkv.gateway.session import Session
 from zkv.gateway.table import NO_KEYS, command
@@ -49,7 +50,8 @@ def zadd(session: Session, key: bytes, first: bytes, second: bytes, *more: bytes
     if b"incr" in options and len(rest) > 2:
         raise CommandError("ERR INCR option supports a single increment-element pair")
     # The addition turns -0 into 0, as the order of a sorted set does.
-    items = [(stored(member), real(score) + 0.0) for score, member in zip(rest[::2], rest[1::2], strict=True)]
+    scores = [real(score) + 0.0 for score in rest[::2]]
+    items = list(zip(all_sought(session, rest[1::2]), scores, strict=True))
     if b"incr" in options:
         return _increment(name, *items[0], options - {b"incr", b"ch"})
     keywords = {_OPTIONS[option]: True for option in options}
@@ -86,7 +88,8 @@ def _increment(key: Name, member: Name, by: float, conditions: set[bytes]) -> Pl
 
 @command("zrem", "write")
 def zrem(session: Session, key: bytes, member: bytes, *more: bytes) -> Plan:
-    name, *members = all_stored((key, member, *more))
+    name = stored(key)
+    members = all_sought(session, (member, *more))
     return with_items(name, members, lambda kv, part: kv.sorted_set(name).remove(*part), entries_each=2)
 
 
@@ -99,7 +102,8 @@ def zcard(session: Session, key: bytes) -> Plan:
 @command("zscore")
 def zscore(session: Session, key: bytes, member: bytes) -> KeyCommand:
     name = stored(key)
-    return KeyCommand(name, lambda kv: kv.sorted_set(name).score(stored(member)), _score, is_direct=True, writes=False)
+    wanted = sought(session, member)
+    return KeyCommand(name, lambda kv: kv.sorted_set(name).score(wanted), _score, is_direct=True, writes=False)
 
 
 @command("zmscore")
@@ -119,12 +123,12 @@ def _rank(key: Name, member: Name, reverse: bool) -> KeyCommand:
 
 @command("zrank")
 def zrank(session: Session, key: bytes, member: bytes) -> Plan:
-    return _rank(stored(key), stored(member), False)
+    return _rank(stored(key), sought(session, member), False)
 
 
 @command("zrevrank")
 def zrevrank(session: Session, key: bytes, member: bytes) -> Plan:
-    return _rank(stored(key), stored(member), True)
+    return _rank(stored(key), sought(session, member), True)
 
 
 @command("zrandmember")
