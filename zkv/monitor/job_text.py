@@ -75,7 +75,7 @@ def error_report(job: JobInfo) -> str:
 
 
 def key_label(key: Key) -> str:
-    """Return the key of a stream or the name of a group as valid Unicode, for the web page and the metrics."""
+    """Return the key of a stream or the name of a group as valid Unicode, which may have control characters."""
     if isinstance(key, tuple):
         return repr(key)
     return (key.encode(errors="surrogateescape") if isinstance(key, str) else key).decode(errors="backslashreplace")

@@ -13,6 +13,7 @@ from zkv.core.manager.admin.health import shown_nodes, stalls_in, starting_shard
 from zkv.core.manager.event_log import KINDS
 from zkv.core.manager.membership.disk_reports import TROUBLES
 from zkv.core.node.measurements.latency_stats import BOUNDS_MS, REFUSALS
+from zkv.core.text import one_line
 from zkv.monitor.observer import View
 from zkv.monitor.problems import problems, unevictable_bytes
 from zkv.web.backup_metrics import backup_metrics
@@ -57,7 +58,7 @@ def _family(name: str, text: str, labels: Sequence[str], rows: Sequence[Sequence
     """Build a counter or gauge family. Each row has the label values, followed by the sample's value."""
     family = (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(f"zkv_{name}", text, labels=labels)
     for *named, value in rows:
-        family.add_metric(named, value)
+        family.add_metric(list(map(one_line, named)), value)
     return family
 
 
@@ -67,7 +68,8 @@ def _histograms(name: str, text: str, labels: Sequence[str], rows: Sequence[Sequ
     """
     family = HistogramMetricFamily(f"zkv_{name}_duration_seconds", text, labels=labels)
     for *named, (*counts, sum_ms) in rows:
-        family.add_metric(named, list(zip(_BOUNDS, accumulate(counts), strict=True)), sum_ms / 1000)
+        buckets = list(zip(_BOUNDS, accumulate(counts), strict=True))
+        family.add_metric(list(map(one_line, named)), buckets, sum_ms / 1000)
     return family
 
 

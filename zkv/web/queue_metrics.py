@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from functools import reduce
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from zkv.client.recipes.queues.listing import GroupSummary, QueueId, QueueSummary
+from zkv.client.results import Key
+from zkv.core.text import one_line
 from zkv.monitor.job_text import key_label
 from zkv.monitor.queues import QueuesView
 
@@ -36,6 +37,11 @@ _GROUP_COUNTS: Final = (
 )
 
 
+def _labels(names: Iterable[Key]) -> tuple[str, ...]:
+    """Return names as printable text. Different names may get the same labels, and then share one series."""
+    return tuple(one_line(key_label(name)) for name in names)
+
+
 class QueueMetrics(Collector):
     """A Prometheus collector for one `QueuesView`."""
 
@@ -47,18 +53,20 @@ class QueueMetrics(Collector):
         yield GaugeMetricFamily("zkv_queues_up", "Whether the last poll reached all queues.", not view.problem)
         by_size = sorted(view.queues.items(), key=lambda item: -item[1].jobs)
         yield GaugeMetricFamily("zkv_queues", "Queues that have jobs.", sum(row.jobs > 0 for _, row in by_size))
-        others = reduce(QueueSummary.plus, (row for _, row in by_size[LABELLED_QUEUES:]), QueueSummary())
-        labelled = [*by_size[:LABELLED_QUEUES], (OTHERS, others)]
+        labelled: dict[tuple[str, ...], QueueSummary] = {OTHERS: QueueSummary()}
+        for rank, (queue, row) in enumerate(by_size):
+            labels = _labels(queue) if rank < LABELLED_QUEUES else OTHERS
+            labelled[labels] = row.plus(labelled.get(labels, QueueSummary()))
         for name, state, text in _COUNTS:
             family = GaugeMetricFamily(f"zkv_queue_{name}", text, labels=["namespace", "queue"])
-            for queue, row in labelled:
-                family.add_metric(queue, getattr(row, state))
+            for labels, row in labelled.items():
+                family.add_metric(labels, getattr(row, state))
             yield family
         text = "How long the oldest ready job has been ready; 0 if none is ready, and absent if that time is unknown."
         family = GaugeMetricFamily("zkv_queue_oldest_ready_seconds", text, labels=["namespace", "queue"])
-        for queue, row in labelled:
+        for labels, row in labelled.items():
             if row.oldest_ready_ms is not None or not row.ready:
-                family.add_metric(queue, (row.oldest_ready_ms or 0) / 1000)
+                family.add_metric(labels, (row.oldest_ready_ms or 0) / 1000)
         yield family
         yield from self._groups()
 
@@ -67,8 +75,8 @@ class QueueMetrics(Collector):
         yield GaugeMetricFamily("zkv_groups", "Consumer groups of streams.", len(by_size))
         labelled: dict[tuple[str, ...], GroupSummary] = {OTHER_GROUPS: GroupSummary()}
         for rank, (group, row) in enumerate(by_size):
-            labels = tuple(map(key_label, group)) if rank < LABELLED_GROUPS else OTHER_GROUPS
-            labelled[labels] = row.plus(labelled.get(labels, GroupSummary()))  # two keys may have the same label
+            labels = _labels(group) if rank < LABELLED_GROUPS else OTHER_GROUPS
+            labelled[labels] = row.plus(labelled.get(labels, GroupSummary()))
         for name, field, text in _GROUP_COUNTS:
             family = GaugeMetricFamily(f"zkv_group_{name}", text, labels=["namespace", "stream", "group"])
             for labels, row in labelled.items():

@@ -149,7 +149,7 @@ def test_metrics_have_a_bounded_number_of_labels():
     queues[QueueId("shop", "ageless")] = QueueSummary(ready=999)
     text = generate_latest(QueueMetrics(QueuesView(queues, problem=""))).decode()
     backlog, ages = (samples(text, f"zkv_queue_{name}") for name in ("backlog_jobs", "oldest_ready_seconds"))
-    assert (len(backlog), backlog["", ""], backlog["", 'q"\n5']) == (LABELLED_QUEUES + 1, 1 + 2 + 3 + 4, 5)
+    assert (len(backlog), backlog["", ""], backlog["", 'q"\\n5']) == (LABELLED_QUEUES + 1, 1 + 2 + 3 + 4, 5)
     assert (ages["", ""], backlog.keys() - ages.keys()) == (4, {("shop", "ageless")})
     assert samples(text, "zkv_queues") == {(None, None): len(queues)}
 
