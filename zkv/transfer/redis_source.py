@@ -1,9 +1,8 @@
 """Reads the keys of Redis with their TTLs, and records what it cannot copy. It sends only read commands.
 
-A hash stays a hash, and a list becomes a deque. A set becomes a sorted set whose scores are 0, unless `keep_sets` is
-given. Strings and small collections are read in batches, each with one command, and so as they were at one moment. A
-large collection is read in pages. It is then read again, because only a comparison shows a read-only user that it has
-changed.
+A list becomes a deque, and the other collections keep their kind. Strings and small collections are read in batches,
+each with one command, and so as they were at one moment. A large collection is read in pages. It is then read again,
+because only a comparison shows a read-only user that it has changed.
 
 A stream keeps its ids, and the fields of an entry become a dict. It is read once, and then its groups are read. If it
 is large, its state is compared after each page. A collection that has changed between its pages fails the import.
@@ -88,14 +87,13 @@ class RedisSource:
     _now_ms: Callable[[], int]
     """These exist while `records` runs."""
 
-    def __init__(self, url: str, *, match: str | None, binary: bool, timeout_s: float, keep_sets: bool = False) -> None:
+    def __init__(self, url: str, *, match: str | None, binary: bool, timeout_s: float) -> None:
         self.name = without_credentials(url)
         self.skipped: Counter[str] = Counter()
         """The number of keys that were not copied, by Redis type or by cause. "vanished" means removed since."""
         self._url = url
         self._match = match
         self._binary = binary
-        self._keep_sets = keep_sets
         self._timeout_s = timeout_s
         self._not_text = 0
         self._remarks: Counter[str] = Counter()
@@ -320,7 +318,7 @@ class RedisSource:
         return Record(self._decode(key.name), b"", expires_ms=expires_ms)
 
     def _parts(self, record: Record, key: _Key, pages: Iterable[list[RawItem]]) -> Iterator[Record]:
-        kind = SORTED_SET if key.type.kind == SET and not self._keep_sets else key.type.kind
+        kind = key.type.kind
 
         def converted(name: bytes, value: Any) -> Item:
             packed = b"" if kind == DEQUE else packed_element(self._decode(name), "name")

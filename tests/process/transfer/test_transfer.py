@@ -194,7 +194,7 @@ def test_redis_strings_and_collections_are_copied(kv, run):
         assert dict(kv.hash("hash").items()) == {f"f{n}": str(n) for n in range(700)} | {b"\xff": b"\xfe", "": ""}
         assert list(kv.deque("list")) == list(map(str, range(512)))
         assert (kv.ttl("list"), kv.ttl("hash")) == (pytest.approx(1000, abs=100), inf)
-        assert sorted(kv.sorted_set("set").top(5)) == [("a", 0), ("b", 0)]
+        assert (kv.kind("set"), list(kv.set("set"))) == ("set", ["a", "b"])
         assert (len(kv.sorted_set("zset")), kv.sorted_set("zset").top(2)) == (601, [("top", inf), ("m599", 299.5)])
         assert kv.mget(["k7", b"\xff", "session"]) == ["7", b"\xfe", "é"]
         assert (kv.ttl("session"), kv.ttl("k7")) == (pytest.approx(1000, abs=100), inf)
@@ -222,5 +222,5 @@ def test_redis_cluster_is_read_from_all_primaries(kv, run):
         b.set("a", 2)  # slot 15495
         b.sadd("d", 3)  # slot 11298
         assert json.loads(run("import", f"redis://127.0.0.1:{first}").stdout)["keys"] == 3
-    assert kv.sorted_set("d").top(2) == [("3", 0)]
+    assert list(kv.set("d")) == ["3"]
     assert kv.mget(["b", "a"]) == ["1", "2"]

@@ -160,7 +160,7 @@ The exit status is 5 if keys of Redis cannot be copied, even in a dry run, or if
 @click.option("--tuple-keys", is_flag=True, help="""Parse each key as a tuple: ('events', 5) or ["events", 5].""")
 @click.option("--match", metavar="PATTERN", help="Redis: copy only the keys that match, such as 'user:*'.")
 @click.option("--binary", is_flag=True, help="Redis: store all keys and values as bytes, even if they are UTF-8.")
-@click.option("--keep-sets", is_flag=True, help="Redis: store sets as sets, not as sorted sets with the score 0.")
+@click.option("--keep-sets", is_flag=True, hidden=True, expose_value=False)  # implied
 @yes_option
 def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, yes: bool, **options: Any) -> None:
     """Store the keys of a JSON or CSV file, or of Redis.
@@ -193,13 +193,7 @@ def import_(ctx: click.Context, /, source: str, dry_run: bool, if_absent: bool, 
             from zkv.transfer.redis_source import RedisSource
 
             timeout_s = min(options["timeout"] or 5.0, 3600.0)
-            redis = RedisSource(
-                source,
-                match=options["match"],
-                binary=options["binary"],
-                timeout_s=timeout_s,
-                keep_sets=options["keep_sets"],
-            )
+            redis = RedisSource(source, match=options["match"], binary=options["binary"], timeout_s=timeout_s)
             source = redis.name
             fields["skipped"] = redis.skipped
         fields["source"] = source
@@ -294,7 +288,7 @@ def _reporting_input(fields: dict[str, Any]) -> Iterator[None]:
 
 
 def _check_options(reading: ReadOptions, is_url: bool, options: dict[str, Any]) -> None:
-    for name in reading._fields if is_url else ("match", "binary", "keep_sets"):
+    for name in reading._fields if is_url else ("match", "binary"):
         if options[name] != reading._field_defaults.get(name) and (is_url or options[name]):
             kind = "a Redis URL" if is_url else "a file"
             raise click.UsageError(f"--{name.replace('_', '-')} does not apply to {kind}: remove it")
