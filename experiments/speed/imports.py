@@ -39,7 +39,7 @@ CSV: Final = ("key,value\n", f'user:%d,"{VALUE}"\n', "")
 OBJECT: Final = f'{{"key": "user:%d", "value": {{"text": "{VALUE}"}}}}'
 FILES: Final[dict[str, tuple[Callable[..., Any], tuple[str, str, str]]]] = {
     "rows.csv": (open, CSV),
-    "rows.tsv": (open, ("key\tvalue\n", f'user:%d\t"{VALUE}\n', "")),
+    "rows.tsv": (open, ("key\tvalue\n", f'user:%d\t{VALUE}"\n', "")),
     "rows.jsonl": (open, ("", f"{OBJECT}\n", "")),
     "array.json": (open, ("[", f"{OBJECT},", f"{OBJECT % -1}]")),
     "rows.csv.gz": (gzip.open, CSV),

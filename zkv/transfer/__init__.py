@@ -5,7 +5,7 @@ are they written to the cluster, so invalid input changes nothing.
 
     records         the record that every reader produces, and the options of an import
     compression     reads a file or a pipe, and decompresses it
-    text_input      detects the format and the encoding of a file, and reads its lines
+    text_input      detects the format of a file, decodes it, and reads its lines
     expiries        reads durations, dates and the ways to write "no expiry"
     json_types      how each kind of key and value is written in JSON
     json_items      how the items of collections are written in JSON
@@ -14,8 +14,9 @@ are they written to the cluster, so invalid input changes nothing.
     json_objects    parses the objects in the lines or the array of a JSON file
     json_selection  selects the key, the value and the expiry from objects with other fields
     jsonl           converts between records and JSON objects
-    csv_parsing     splits lines into cells, and tells whether a tab-separated file has quoted cells
-    csv_delimiter   finds the delimiter of a CSV file
+    csv_parsing     splits lines into cells
+    csv_quoting     finds the quoting of a CSV file, or refuses to guess it
+    csv_delimiter   finds its delimiter
     csv_layout      finds its header
     csv_rows        converts its rows to records
     redis_server    connects to Redis, and finds out what the user may do there

@@ -1,10 +1,10 @@
-"""Reads a file or a pipe once, from start to end, and decompresses it on the way in bounded memory."""
+"""Reads a file or a pipe once, from start to end, and decompresses it on the way with the standard library."""
 
 from __future__ import annotations
 
 import io
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import chain
 from typing import IO, Any, Final
 
@@ -13,27 +13,70 @@ from zkv.transfer.records import BadInput
 START_BYTES: Final = 2**16
 """The size of the chunks, of which the first shows the format."""
 SUFFIXES: Final = (".gz", ".bz2", ".xz")
-_XZ_MEMORY_BYTES: Final = 256 * 2**20
-"""A file states how much memory its decompression needs. `xz -9` asks for 65 MiB."""
+_SIGNATURES: Final = {"gzip": rb"\x1f\x8b", "bzip2": rb"BZh[1-9](?:1AY&SY|\x17rE8P\x90)", "xz": rb"\xfd7zXZ\0"}
 
 
 def open_decompressed(file: IO[bytes]) -> tuple[bytes, IO[bytes]]:
     """Return the start of a file's content, and a stream of all of it. Reading raises BadInput for damaged data."""
     start, stream = _with_start(file)
-    for name, (signature, decompress) in _FORMATS.items():
+    for name, signature in _SIGNATURES.items():
         if re.match(signature, start):
-            return _with_start(_stream_of(_checked(name, decompress(stream))))
+            return _with_start(_Stream(_decompressed(name, stream)))
     return start, stream
 
 
-def _with_start(file: IO[bytes]) -> tuple[bytes, IO[bytes]]:
+def _with_start(file: IO[bytes]) -> tuple[bytes, _Stream]:
     start = file.read(START_BYTES)
     # A terminal would wait for a second end of input.
-    return start, _stream_of(chain([start], _chunks(file) if len(start) == START_BYTES else ()))
+    return start, _Stream(chain([start], _chunks(file) if len(start) == START_BYTES else ()))
 
 
 def _chunks(file: IO[bytes] | io.BufferedIOBase) -> Iterator[bytes]:
     return iter(lambda: file.read(START_BYTES), b"")
+
+
+def _decompressed(name: str, stream: _Stream) -> Iterator[bytes]:
+    # Python may have been built without one of these modules, and only its files need it.
+    errors: tuple[type[Exception], ...] = (EOFError, OSError)
+    try:
+        if name == "gzip":
+            import gzip
+            import zlib
+
+            errors += (zlib.error,)
+            with gzip.open(stream) as content:
+                yield from _chunks(content)
+        elif name == "bzip2":
+            import bz2
+
+            with bz2.open(stream) as content:
+                yield from _chunks(content)
+        else:
+            import lzma
+
+            errors += (lzma.LZMAError,)
+            with lzma.open(stream, format=lzma.FORMAT_XZ) as content:
+                yield from _chunks(content)
+        if not stream.has_ended:  # bz2 and lzma stop silently at a later part that they cannot read
+            raise EOFError("only its first parts are valid")
+    except ImportError:
+        raise BadInput(f"this Python cannot read {name} files: use `{name} -dc FILE | zkv import -`") from None
+    except errors as error:
+        raise BadInput(f"the file cannot be decompressed ({error}): check it with `{name} -t FILE`") from None
+
+
+class _Stream(io.BufferedReader):
+    """A file that consists of the given chunks."""
+
+    def __init__(self, chunks: Iterator[bytes]) -> None:
+        super().__init__(_ChunkReader(chunks), START_BYTES)
+        self.has_ended = False
+        """Whether the latest `read` has found nothing more."""
+
+    def read(self, size: int | None = -1) -> bytes:
+        data = super().read(size)
+        self.has_ended = not data
+        return data
 
 
 class _ChunkReader(io.RawIOBase):
@@ -50,63 +93,3 @@ class _ChunkReader(io.RawIOBase):
         buffer[:size] = rest[:size]
         self._rest = rest[size:]
         return size
-
-
-def _stream_of(chunks: Iterator[bytes]) -> IO[bytes]:
-    return io.BufferedReader(_ChunkReader(chunks), START_BYTES)
-
-
-def _checked(name: str, chunks: Iterator[bytes]) -> Iterator[bytes]:
-    try:
-        yield from chunks
-    except ImportError:
-        raise BadInput(f"this Python cannot read {name} files: use `{name} -dc FILE | zkv import -`") from None
-    except (EOFError, OSError, ValueError) as error:
-        raise BadInput(f"the file cannot be decompressed ({error}): check it with `{name} -t FILE`") from None
-
-
-def _gzip(file: IO[bytes]) -> Iterator[bytes]:
-    import gzip
-    import zlib
-
-    try:
-        yield from _chunks(gzip.GzipFile(fileobj=file))
-    except zlib.error as error:
-        raise ValueError(error) from None
-
-
-def _bzip2(file: IO[bytes]) -> Iterator[bytes]:
-    import bz2
-
-    yield from _streams(file, bz2.BZ2Decompressor)
-
-
-def _xz(file: IO[bytes]) -> Iterator[bytes]:
-    import lzma
-
-    try:
-        yield from _streams(file, lambda: lzma.LZMADecompressor(lzma.FORMAT_XZ, _XZ_MEMORY_BYTES))
-    except lzma.LZMAError as error:
-        raise ValueError(error) from None
-
-
-def _streams(file: IO[bytes], make_decompressor: Callable[[], Any]) -> Iterator[bytes]:
-    """Decompress consecutive streams. `BZ2File` and `LZMAFile` would silently stop at a later one that is damaged."""
-    decompressor = None
-    for data in _chunks(file):
-        while data := data if decompressor else data.lstrip(b"\0"):  # xz allows padding between streams
-            decompressor = decompressor or make_decompressor()
-            yield decompressor.decompress(data, START_BYTES)
-            while not (decompressor.eof or decompressor.needs_input):
-                yield decompressor.decompress(b"", START_BYTES)
-            data, decompressor = (decompressor.unused_data, None) if decompressor.eof else (b"", decompressor)
-    if decompressor is not None:
-        raise EOFError("it ends too early")
-
-
-_FORMATS: Final = {
-    "gzip": (rb"\x1f\x8b", _gzip),
-    "bzip2": (rb"BZh[1-9](?:1AY&SY|\x17rE8P\x90)", _bzip2),
-    "xz": (rb"\xfd7zXZ\0", _xz),
-}
-"""The signature and the decompressor of each format."""

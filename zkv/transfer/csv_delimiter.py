@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from zkv.transfer.csv_layout import is_header
 from zkv.transfer.csv_parsing import CsvRow, Dialect, Sample
+from zkv.transfer.csv_quoting import PLAIN_DELIMITERS
 from zkv.transfer.records import BadInput, ReadOptions
 
 DELIMITERS: Final = ",;\t|"
@@ -56,11 +57,11 @@ def find_delimiter(sample: Sample, suffix: str, options: ReadOptions) -> str:
 
 
 def _read(sample: Sample, delimiter: str, quoting: str | None) -> _Reading:
-    """Parse a sample with one delimiter. Unless the quoting is given, a tab is tried with and without quotes."""
+    """Parse a sample with one delimiter. Unless the quoting is given, try those that can move its cells."""
     readings = []
     if quoting:
         quotings = [quoting]
-    elif delimiter == "\t":
+    elif delimiter in PLAIN_DELIMITERS:
         quotings = ["csv", "none"]
     else:
         quotings = ["csv"]

@@ -5,29 +5,27 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterator
-from itertools import chain, takewhile
+from itertools import chain, dropwhile, takewhile
 from typing import Final
 
 from zkv.errors import UsageError
 from zkv.text.render import counted
 from zkv.text.tuple_keys import parse_tuple
 from zkv.transfer.csv_delimiter import find_delimiter
-from zkv.transfer.csv_layout import find_header, is_unnamed, normalized
-from zkv.transfer.csv_parsing import CsvRow, Dialect, Null, Sample, parse_rows, parse_tab_rows, quoting_of_start
+from zkv.transfer.csv_layout import find_header, is_unnamed, may_be_title, normalized
+from zkv.transfer.csv_parsing import SAMPLE_CHARACTERS, SAMPLE_LINES, CsvRow, Dialect, Null, Sample, parse_rows
+from zkv.transfer.csv_quoting import infer_rows, refuse_mixed_endings
 from zkv.transfer.expiries import NEVER, ExpiryReader, as_argument, describe_unused_expiry, is_expiry_name
 from zkv.transfer.records import BadInput, ReadOptions, Record, check_roles
 from zkv.transfer.text_input import BOM, Line, TextInput
 from zkv.values import TYPED
 from zkv.values.codes import short
 
-_ESCAPE: Final = re.compile(r"\\[\\ntrN]")
 _INDEX_NAMES: Final = ("index", "level_0")
 """The names that pandas' `reset_index` gives to the row numbers."""
 _REMARKS: Final = {
     "joined": "cells span several lines in {}",
-    "escaped": "backslashes were kept as text in {}; --quoting backslash reads the escapes of databases",
-    "unquoted": "quotation marks around cells were removed in {}; --quoting none keeps them",
-    "enclosed": "quotation marks around the key were kept in {}; export the file without ENCLOSED BY",
+    "enclosed": "quotation marks around the key were kept in {}; --quoting mysql-enclosed removes them",
     "named": "the key is the name of its column in {}; that may be the header of a joined file",
 }
 
@@ -39,34 +37,33 @@ def read_csv(text: TextInput, options: ReadOptions, notes: list[str]) -> Iterato
     sample = Sample.take(lines)
     delimiter = options.delimiter or declared or find_delimiter(sample, text.suffix, options)
     dialect = Dialect(delimiter, options.quoting or "csv")
-    infers_quoting = delimiter == "\t" and not options.quoting
-    first_rows = _first_rows(sample, dialect, infers_quoting=infers_quoting)
-    header = _find_header(first_rows, delimiter, options, notes)
-    if header is not None and all(cell.startswith(" ") for cell in header.cells[1:]):
+    if options.header is not False and _header_has_spaces(sample, dialect):
         dialect = dialect._replace(skips_spaces=True)
         notes.append("spaces after delimiters were removed, because the header has them too")
+    lines = chain(sample.lines, lines)
+    is_known = options.quoting or dialect.skips_spaces  # no database writes such spaces
+    rows = remarks.without_empty(parse_rows(lines, dialect) if is_known else infer_rows(lines, dialect, notes))
+    first_rows = _first_rows(rows)
+    header = _find_header(first_rows, delimiter, options, notes)
     expiries = ExpiryReader(options)
     columns = None
     if header:
         _check_row_numbers(header, first_rows, options, notes)
         columns = _Columns(header, options, notes)
     remarks.key_name = columns.key_name if columns else None
-    lines = chain(sample.lines, lines)
-    for row in parse_tab_rows(lines, dialect, notes) if infers_quoting else parse_rows(lines, dialect):
-        if not row.filled:
-            remarks.empty_rows += 1
-        elif header is None or row.line > header.line:
-            if not first_rows and options.header is None:
-                raise BadInput(
-                    "the first row is too far down or too long to look for a header: pass --no-header", row.line
-                )
-            columns = columns or _Columns(row, options, notes, is_header=False)
-            try:
-                record = columns.record(row, expiries)
-            except UsageError as error:
-                raise BadInput(str(error), row.line) from None
-            remarks.examine(row, record, options.quoting, delimiter)
-            yield record
+    rows = chain(first_rows, rows)
+    if not is_known and header is None:  # MySQL writes no header
+        rows = refuse_mixed_endings(rows)
+    for row in rows:
+        if header is not None and row.line <= header.line:
+            continue
+        columns = columns or _Columns(row, options, notes, is_header=False)
+        try:
+            record = columns.record(row, expiries)
+        except UsageError as error:
+            raise BadInput(str(error), row.line) from None
+        remarks.examine(row, record, options.quoting)
+        yield record
     notes += remarks.notes()
     notes += expiries.notes()
 
@@ -83,11 +80,22 @@ def _after_preamble(lines: Iterator[Line], remarks: _Remarks) -> tuple[Iterator[
     return lines, ""
 
 
-def _first_rows(sample: Sample, dialect: Dialect, *, infers_quoting: bool) -> list[CsvRow]:
-    """Return the rows of a sample that are not empty, up to the first invalid one."""
-    if infers_quoting:
-        dialect = dialect._replace(quoting=quoting_of_start(sample))
-    return [row for row in takewhile(bool, sample.rows(dialect)) if row]
+def _header_has_spaces(sample: Sample, dialect: Dialect) -> bool:
+    """Return whether each delimiter is followed by a space in the first row that is no title."""
+    first = next(dropwhile(may_be_title, filter(None, sample.rows(dialect))), None)
+    return first is not None and all(cell.startswith(" ") for cell in first.cells[1:])
+
+
+def _first_rows(rows: Iterator[CsvRow]) -> list[CsvRow]:
+    """Consume the rows among which the header is sought, and return them."""
+    taken = []
+    size = 0
+    for row in rows:
+        taken.append(row)
+        size += len(row.text)
+        if len(taken) >= SAMPLE_LINES or size >= SAMPLE_CHARACTERS:
+            break
+    return taken
 
 
 def _find_header(rows: list[CsvRow], delimiter: str, options: ReadOptions, notes: list[str]) -> CsvRow | None:
@@ -133,17 +141,21 @@ class _Remarks:
         self._counts: Counter[str] = Counter()
         self._first: dict[str, CsvRow] = {}
 
-    def examine(self, row: CsvRow, record: Record, quoting: str | None, delimiter: str) -> None:
+    def without_empty(self, rows: Iterator[CsvRow]) -> Iterator[CsvRow]:
+        """Yield the rows that have text, and count the others."""
+        for row in rows:
+            if row.filled:
+                yield row
+            else:
+                self.empty_rows += 1
+
+    def examine(self, row: CsvRow, record: Record, quoting: str | None) -> None:
         """Examine a row that was read with the given --quoting, if any."""
         if isinstance(record.key, str) and record.key != record.key.strip():
             self._add("padded", row)
         if row.last_line > row.line:
             self._add("joined", row)
-        if not quoting and (_ESCAPE.search(row.text) if delimiter == "\t" else r"\N" in row.cells):
-            self._add("escaped", row)
-        if not quoting and delimiter == "|" and '|"' in f"|{row.text}":  # sqlite3 and psql do not quote
-            self._add("unquoted", row)
-        if quoting == "backslash" and isinstance(record.key, str) and re.fullmatch('".*"', record.key):
+        if quoting in ("backslash", "mysql") and isinstance(record.key, str) and re.fullmatch('".*"', record.key):
             self._add("enclosed", row)
         if isinstance(record.key, str) and record.key.casefold() == self.key_name:
             self._add("named", row)

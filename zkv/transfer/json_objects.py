@@ -1,14 +1,21 @@
-"""Parses the objects of a JSON file one at a time, whether they are lines, array items or fields."""
+"""Parses the objects of a JSON file one at a time, whether they are lines, array items or fields.
+
+A line is parsed by the standard library, and a text whose values span lines or fill the file by json-stream.
+"""
 
 from __future__ import annotations
 
 import json
 import math
 import re
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, cast
+from typing import Any, Final
 
+import json_stream
+from json_stream.base import StreamingJSONBase
+
+from zkv.core.key_names import shortened
 from zkv.errors import UsageError
 from zkv.transfer.records import BadInput
 from zkv.transfer.text_input import BOM, LINE_LIMIT, Line
@@ -19,12 +26,12 @@ JsonObject = tuple[int, int, dict[str, Any]]
 
 _LONG_CHARACTERS: Final = 2**20
 """Parsing takes many times the memory of the text, so the first field of a longer object is checked beforehand."""
-_READ_CHARACTERS: Final = 2**16
-_TOKEN_CHARACTERS: Final = 16
-"""An error this close to the end of the text that has been read may be caused by an incomplete token."""
+_ERROR_CHARACTERS: Final = 200
+"""An error of the library may quote a whole string."""
 _SPACE: Final = re.compile(r"[ \t\r\n\ufeff]*")
 _FIRST_FIELD: Final = re.compile(r'\{\s*"([^"\\]{0,200})"')
 _ADVICE: Final = "write one JSON object in each line, or one array of objects; `jq -c` can convert other JSON"
+_AS_OBJECTS: Final = "write each row as an object, as a data frame's to_json(orient='records') does"
 
 
 def located(cause: object, line: int, item: int) -> BadInput:
@@ -38,7 +45,7 @@ def objects_of_lines(lines: Iterable[Line], names: Container[str] | None) -> Ite
         start = _skip_space(line, 0)
         if start == len(line) or line.isspace():
             continue
-        with _parsing(number, 0):
+        with _parsing_line(number):
             _check_start(line, start, names)
             try:
                 fields, end = _DECODER.raw_decode(line, start)
@@ -54,128 +61,126 @@ def objects_of_lines(lines: Iterable[Line], names: Container[str] | None) -> Ite
 
 def objects_of_arrays(pieces: Iterator[Line], names: Container[str] | None) -> Iterator[JsonObject]:
     """Yield the items of an array, and of those that follow it in a joined file. See `objects_of_lines`."""
-    text = _Text(pieces)
+    stream = _Stream(pieces)
     item = 0
-    while text.peek():
-        text.expect("[")
-        has_more = text.peek() != "]" or text.expect("]") == ","
-        while has_more:
-            text.peek()
-            line = text.line
-            item = item + 1
-            with _parsing(line, item):
-                fields = text.take_object(names)
-            yield line, item, fields
-            has_more = text.expect(",]") == ","
+    with stream.parsing() as documents:
+        for document in documents:
+            if not isinstance(document, Sequence) or isinstance(document, str):
+                raise UsageError(f"the file continues after its array: {_ADVICE}")
+            for value in document:
+                line = stream.line
+                item = item + 1
+                try:
+                    fields = stream.take_object(value, names)
+                except UsageError as error:
+                    raise located(error, line, item) from None
+                yield line, item, fields
 
 
 def indented_objects(pieces: Iterator[Line], names: Container[str] | None) -> Iterator[JsonObject]:
     """Yield objects that follow each other and may span several lines, as `jq` writes them."""
-    text = _Text(pieces)
-    while text.peek():
-        line = text.line
-        with _parsing(line, 0):
-            fields = text.take_object(names)
-        yield line, 0, fields
+    stream = _Stream(pieces)
+    with stream.parsing() as documents:
+        for document in documents:
+            line = stream.line
+            yield line, 0, stream.take_object(document, names)
 
 
 def members_of_object(pieces: Iterator[Line]) -> Iterator[tuple[int, str, Any]]:
     """Yield the line, the name and the value of each field of a file that is one object. Raises BadInput."""
-    text = _Text(pieces)
-    if not text.peek():
-        return
-    if text.peek() != "{":
-        cause = f"the file starts with {text.peek()!r}, and not with a JSON object"
-        raise BadInput(f"{cause}: pass --skip-lines, or remove --format json-map", text.line)
-    text.expect("{")
-    has_more = text.peek() != "}"
-    if not has_more:
-        text.expect("}")
-    while has_more:
-        if text.peek() != '"':
-            text.expect('"')  # raises the error
-        line = text.line
-        with _parsing(line, 0):
-            name = text.take_value()
-            text.expect(":")
-            text.peek()
-            value = text.take_value()
-        yield line, name, value
-        has_more = text.expect(",}") == ","
-    if text.peek():
-        raise BadInput("the file continues after its first object: remove --format json-map", text.line)
+    stream = _Stream(pieces)
+    with stream.parsing() as documents:
+        for number, document in enumerate(documents):
+            if number:
+                raise UsageError("the file continues after its first object: remove --format json-map")
+            if not isinstance(document, Mapping):
+                raise UsageError("the file is not a JSON object: pass --skip-lines, or remove --format json-map")
+            for name, value in document.items():
+                line = stream.line
+                yield line, name, stream.take_value(value)
 
 
-class _Text:
-    """A position in a text, of which only the part that is being parsed is in memory."""
+class _Stream:
+    """Hands a text to json-stream, and limits the length of the entry that is being parsed.
+
+    The library's arrays and objects are parsed while they are iterated over, and can be iterated over only once.
+    """
 
     def __init__(self, pieces: Iterator[Line]) -> None:
         self._pieces = pieces
-        self._buffer = ""
-        self._at = 0
         self.line = 0
-        """The number of the line at the position."""
+        """The number of the line that the parser has reached."""
+        self._length = 0
+        """The number of characters that were read for the current entry."""
+        self._unknown_field: str | None = None
+        """The first field of the current entry, if it is unknown."""
+        self._failure: BaseException | None = None
 
-    def peek(self) -> str:
-        """Skip white space, and return the next character, or "" at the end."""
-        while True:
-            self._advance(_skip_space(self._buffer, self._at))
-            if self._at < len(self._buffer) or not self._read_more():
-                return self._buffer[self._at : self._at + 1]
+    @contextmanager
+    def parsing(self) -> Iterator[Iterator[Any]]:
+        """Provide the values at the top level of the text, and convert the errors of parsing them to BadInput."""
+        try:
+            yield json_stream.load_many(self._texts())
+        except BadInput:
+            raise
+        except (UsageError, RecursionError, ValueError) as error:
+            raise self._failure or located(_cause_of(error), self.line, 0) from None
+        if self._failure:
+            raise self._failure
 
-    def expect(self, allowed: str) -> str:
-        """Consume the next character, which must be one of `allowed`, and return it."""
-        found = self.peek()
-        if not found or found not in allowed:
-            what = f"has {found!r}" if found else "ends"
-            wanted = " or ".join(map(repr, allowed))
-            raise BadInput(f"invalid JSON: the file {what} where {wanted} must follow: {_ADVICE}", self.line)
-        self._at += 1
-        return found
+    def take_object(self, value: Any, names: Container[str] | None) -> dict[str, Any]:
+        """Parse the rest of an entry that must be an object. `names` are its valid fields, if known."""
+        if isinstance(value, Sequence) and not isinstance(value, str):
+            raise UsageError(f"an array is not a JSON object: {_AS_OBJECTS}")
+        if not isinstance(value, Mapping):
+            raise UsageError(f"{short(value)} is not a JSON object: {_ADVICE}")
+        pairs: list[tuple[str, Any]] = []
+        for name, member in value.items():
+            if not pairs and names is not None and name not in names:
+                self._unknown_field = name
+            pairs.append((name, _completed(member)))
+        self._unknown_field = None
+        self._length = 0
+        return _unique_fields(pairs)
 
-    def take_object(self, names: Container[str] | None) -> dict[str, Any]:
-        """Parse the object at the position. `names` are its valid fields, if known."""
-        return cast("dict[str, Any]", self.take_value(lambda: _check_start(self._buffer, self._at, names)))
+    def take_value(self, value: Any) -> Any:
+        """Parse the rest of an entry of any type."""
+        completed = _completed(value)
+        self._length = 0
+        return completed
 
-    def take_value(self, check: Callable[[], None] = lambda: None) -> Any:
-        """Parse the value at the position, and read more text while that may complete it. Call `check` before."""
-        while True:
-            check()
-            try:
-                value, end = _DECODER.raw_decode(self._buffer, self._at)
-            except json.JSONDecodeError as error:
-                is_cut = error.pos > len(self._buffer) - _TOKEN_CHARACTERS or error.msg.startswith("Unterminated")
-                if len(self._buffer) - self._at > LINE_LIMIT:
-                    raise UsageError(f"it has more than {LINE_LIMIT:,} characters: split the value") from None
-                if not (is_cut and self._read_more()):
-                    raise UsageError(f"invalid JSON ({error.msg}): {_ADVICE}") from None
-                continue
-            # The beginning of a number is a valid number too.
-            if isinstance(value, int | float) and end > len(self._buffer) - _TOKEN_CHARACTERS:
-                length = end - self._at
-                if self._read_more():
-                    continue
-                end = self._at + length
-            self._advance(end)
-            return value
+    def _texts(self) -> Iterator[str]:
+        """Yield the text. End it early on an exception, which the library would turn into an OSError."""
+        try:
+            for number, piece in self._pieces:
+                text = piece if number == self.line else piece.lstrip(BOM)  # each of several joined files may have one
+                self.line = number
+                self._length += len(text)
+                if self._length > LINE_LIMIT:
+                    raise BadInput(f"the entry has more than {LINE_LIMIT:,} characters: split the value", number)
+                if self._length > _LONG_CHARACTERS and self._unknown_field is not None:
+                    raise BadInput(_describe_unknown(self._unknown_field), number)
+                if text:
+                    yield text
+        except BaseException as error:  # noqa: BLE001 (`parsing` raises it)
+            self._failure = error
 
-    def _advance(self, to: int) -> None:
-        self.line += self._buffer.count("\n", self._at, to)
-        self._at = to
 
-    def _read_more(self) -> bool:
-        """Double the text after the position, so that parsing it again takes linear time. Return False at the end."""
-        parts = [self._buffer[self._at :]]
-        wanted = max(_READ_CHARACTERS, min(len(parts[0]), LINE_LIMIT + 1 - len(parts[0])))
-        for number, piece in self._pieces:
-            self.line = self.line or number
-            parts.append(piece)
-            wanted = wanted - len(piece)
-            if wanted <= 0:
-                break
-        self._buffer = "".join(parts)
-        self._at = 0
-        return len(parts) > 1
+def _completed(value: Any) -> Any:
+    """Parse the rest of a value of the library, and return it with ordinary lists and dicts."""
+    if not isinstance(value, StreamingJSONBase):
+        return value
+    if isinstance(value, Mapping):
+        return _unique_fields([(name, _completed(member)) for name, member in value.items()])
+    return [_completed(item) for item in value]
+
+
+def _cause_of(error: Exception) -> str:
+    if isinstance(error, UsageError):
+        return str(error)
+    if isinstance(error, RecursionError):
+        return "the object is nested too deeply: write the value as a string"
+    return f"invalid JSON ({shortened(str(error), _ERROR_CHARACTERS)}): {_ADVICE}"
 
 
 def _skip_space(text: str, at: int) -> int:
@@ -186,37 +191,34 @@ def _skip_space(text: str, at: int) -> int:
 
 def _check_start(text: str, at: int, names: Container[str] | None) -> None:
     """Raise UsageError if the beginning of a value shows that it is no valid record."""
-    if at == len(text):
-        raise UsageError("the file ends before it: check that the file is complete")
     if text.startswith("[", at) and not text.startswith("{", _skip_space(text, at + 1)):
-        raise UsageError(
-            f"{short(text[at : at + 100].strip())} is not a JSON object: write each row as an object, as a data "
-            "frame's to_json(orient='records') does"
-        )
+        raise UsageError(f"{short(text[at : at + 100].strip())} is not a JSON object: {_AS_OBJECTS}")
     if not text.startswith("{", at):
         raise UsageError(f"{short(text[at : at + 100].strip())} is not a JSON object: {_ADVICE}")
     if names is None or len(text) - at < _LONG_CHARACTERS:
         return
     found = _FIRST_FIELD.match(text, at)
     if found and found[1] not in names:
-        raise UsageError(
-            f"the field {short(found[1])} is unknown: if it holds the entries, extract them with `jq`; if it is "
-            "a key, pass --format json-map; and otherwise pass --key-column, and --value-column or --as-dict"
-        )
+        raise UsageError(_describe_unknown(found[1]))
+
+
+def _describe_unknown(name: str) -> str:
+    return (
+        f"the field {short(name)} is unknown: if it holds the entries, extract them with `jq`; if it is a key, pass "
+        "--format json-map; and otherwise pass --key-column, and --value-column or --as-dict"
+    )
 
 
 @contextmanager
-def _parsing(line: int, item: int) -> Iterator[None]:
-    """Convert the errors of parsing one object to BadInput."""
+def _parsing_line(line: int) -> Iterator[None]:
+    """Convert the errors of parsing one line to BadInput."""
     try:
         yield
-    except BadInput:
-        raise
     except UsageError as error:
-        raise located(error, line, item) from None
+        raise BadInput(str(error), line) from None
     except (ValueError, RecursionError):
         cause = "the object has too long a number or is nested too deeply: write the value as a string"
-        raise located(cause, line, item) from None
+        raise BadInput(cause, line) from None
 
 
 def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

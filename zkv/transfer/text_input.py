@@ -1,8 +1,7 @@
-"""Detects the format and the encoding of a file, and reads its text once, with a limit on the length of lines."""
+"""Detects the format of a file, and reads its text once, with a limit on the length of lines."""
 
 from __future__ import annotations
 
-import codecs
 import io
 import json
 import re
@@ -21,16 +20,10 @@ written in base64.
 """
 BOM: Final = "\ufeff"
 _PIECE_CHARACTERS: Final = 2**16
-_UNDECODABLE: Final = "zkv-undecodable"
-"""An error handler that yields a lone surrogate, which valid text never has, so that errors are found by line."""
-codecs.register_error(_UNDECODABLE, lambda error: ("\udcff", getattr(error, "end", 0)))
-_INVALID: Final = re.compile("[\udc80-\udcff]")
-_NOT_WINDOWS_1252: Final = re.compile(
-    "[^\0-\x7f\udc80-\udcff]|[\udcc0-\udcff]{4}|[\udc81\udc87-\udc8b\udc8d-\udc90\udc9d\udc9f]"
-)
-"""In text that was decoded as UTF-8: valid sequences indicate a damaged or mixed file, runs of other bytes indicate
-another script, and the listed bytes are accented letters in the encodings of DOS and the classic Mac OS.
-"""
+_MARKED_ENCODINGS: Final = ("utf-8-sig", "utf-16", "utf-32")
+"""What `json.detect_encoding` returns for a byte order mark, which takes precedence over --encoding."""
+_UNDECODABLE: Final = re.compile("[\udc80-\udcff]")
+"""The error handler `surrogateescape` puts these in place of invalid bytes, so that their line can be reported."""
 
 _SAVE_AS_CSV: Final = "save the sheet as CSV, and import that file"
 _OTHER_FILES: Final = {
@@ -39,7 +32,8 @@ _OTHER_FILES: Final = {
     rb"\x1f\x8b": "compressed twice: use `gzip -dc FILE | zkv import -`",
     rb"\x28\xb5\x2f\xfd": "compressed with zstd: use `zstd -dc FILE | zkv import -`",
     rb"(?s:.{257})ustar(?:\0|  \0)": "a tar archive: use `tar -xOf FILE NAME | zkv import -`",
-    rb"REDIS00": "a Redis snapshot: start a Redis server with it, and import from redis://HOST:PORT",
+    rb"REDIS\d{4}": "a Redis snapshot: start a Redis server with it, and import from redis://HOST:PORT",
+    rb"VALKEY\d{3}": "a Valkey snapshot: start a Valkey server with it, and import from redis://HOST:PORT",
     re.escape(SIGNATURE): "a zkv dump: use `zkv admin load`",
 }
 _FORMATS: Final = {
@@ -53,7 +47,7 @@ Line = tuple[int, str]
 
 
 class TextInput:
-    """A binary file or pipe that is read as text. Raises BadInput. Assumptions are appended to `notes`."""
+    """A binary file or pipe that is read as text. Raises BadInput. What it skips is appended to `notes`."""
 
     def __init__(self, file: IO[bytes], name: str, options: ReadOptions, notes: list[str]) -> None:
         start, self._file = open_decompressed(file)
@@ -63,7 +57,8 @@ class TextInput:
         path = PurePath(name.lower())
         self.suffix = PurePath(path.stem).suffix if path.suffix in SUFFIXES else path.suffix
         """The extension of the file's name, apart from that of a compression."""
-        self._encoding = options.encoding or json.detect_encoding(start)
+        detected = json.detect_encoding(start)
+        self._encoding = detected if detected in _MARKED_ENCODINGS else options.encoding or detected
         try:
             text = start.decode(self._encoding, "replace")
         except (LookupError, UnicodeError):
@@ -75,9 +70,6 @@ class TextInput:
         self.starts_with_open_object = bool(re.match(r"[\s\ufeff]*\{([^\r\n]*[,:{\[])?[ \t]*[\r\n]", text))
         """Whether the first line starts a JSON object that continues in the next line."""
         self._skip_lines = options.skip_lines
-        self._notes = notes
-        self._may_be_1252 = self.format == "csv" and self._encoding == "utf-8" and not options.encoding
-        self._first_1252_line = 0
         if options.skip_lines:
             notes.append(f"skipped up to line {options.skip_lines}")
 
@@ -101,8 +93,7 @@ class TextInput:
 
     def pieces(self) -> Iterator[Line]:
         """Yield the lines in pieces of limited length."""
-        errors = "surrogateescape" if self._may_be_1252 else _UNDECODABLE
-        text = io.TextIOWrapper(self._file, self._encoding, errors, newline="")
+        text = io.TextIOWrapper(self._file, self._encoding, "surrogateescape", newline="")
         number = 0
         end = "\n"
         try:
@@ -115,22 +106,12 @@ class TextInput:
                     continue
                 if "\0" in piece:
                     raise BadInput("the line has a NUL character: remove it, or pass --encoding for UTF-16", number)
-                yield number, piece if piece.isascii() else self._decoded(piece, number)
-        except UnicodeError as error:  # UTF-16 without a byte order mark
-            raise BadInput(f"the file is not {self._encoding} text ({error}): check --encoding") from None
+                if not piece.isascii() and _UNDECODABLE.search(piece):
+                    raise self._undecodable("line", number)
+                yield number, piece
+        except UnicodeError:  # the error handler cannot replace invalid UTF-16
+            raise self._undecodable("file", 0) from None
 
-    def _decoded(self, piece: str, number: int) -> str:
-        """Check a piece that is not ASCII. The first one decides between UTF-8 and Windows-1252."""
-        if self._may_be_1252 and not _NOT_WINDOWS_1252.search(piece):
-            if not self._first_1252_line:
-                self._first_1252_line = number
-                self._notes.append(
-                    "the file is not UTF-8 and was read as Windows-1252; --encoding selects another encoding"
-                )
-            return piece.encode("utf-8", "surrogateescape").decode("cp1252")
-        self._may_be_1252 = False
-        if self._first_1252_line or _INVALID.search(piece):
-            advice = "save the file as UTF-8, or name its encoding with --encoding"
-            cause = f"the line is not valid {self._encoding.removesuffix('-sig')} text: {advice}"
-            raise BadInput(cause, self._first_1252_line or number)
-        return piece
+    def _undecodable(self, subject: str, line: int) -> BadInput:
+        advice = "save the file as UTF-8, or name its encoding with --encoding, such as cp1252 for Western Windows"
+        return BadInput(f"the {subject} is not valid {self._encoding.removesuffix('-sig')} text: {advice}", line)

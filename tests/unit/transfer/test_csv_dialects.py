@@ -33,17 +33,17 @@ PARTS = [("A-1", "Bolt, steel\nM8, 40 mm"), ("A-2", "Nut, brass\nM10, flat")]
 STYLES = [("link", "a {\n color: red;\n margin: 0;\n padding: 0;\n}"), ("empty", "none")]
 PRICES = [("a:1", "1,5"), ("a:2", "1.200,50 €")]
 DELIMITED = {
-    "commas in quoted lines": (written(PARTS, delimiter=";"), {}, PARTS),
+    "commas in quoted lines": (written(PARTS, delimiter=";"), {"header": False}, PARTS),
     "semicolons in quoted lines": (written([("key", "value"), *STYLES]), {}, STYLES),
-    "decimal commas": (written(PRICES, delimiter=";"), {}, PRICES),
+    "decimal commas": (written(PRICES, delimiter=";"), {"header": False}, PRICES),
     "decimal commas, title": ("Preise, März\nArtikel;Preis\na:1;1,5\na:2;1.200,50 €\n", {"header": True}, PRICES),
     "title with a comma": ("Stock, March\nArtikel;Farbe\nHut;rot\n", {"header": True}, [("Hut", "rot")]),
     "prose": ("Artikel;Text\nA;Bolt, steel\n", {"header": True}, [("A", "Bolt, steel")]),
     "commas in every line": ("Stock, March\nsku;name;size, mm\nA;Bolt;4, 5\n", {}, [("A", "Bolt")]),
     "uneven rows": ("key;value\na;x,y;\nb;x,z\nc;x,w;;\n", {}, [("a", "x,y"), ("b", "x,z"), ("c", "x,w")]),
     "number after a semicolon": ("key,value\nx;1,5\n", {}, [("x;1", "5")]),
-    "JSON between tabs": ('a:1\t{"x":1,"y":2}\na:2\t[1,2]\n', {}, [("a:1", '{"x":1,"y":2}'), ("a:2", "[1,2]")]),
-    "extension": ("a:1\tx,y\na:2\tx,z\n", {"name": "DATA.TSV.gz"}, [("a:1", "x,y"), ("a:2", "x,z")]),
+    "JSON between tabs": ('a\t{"x":1,"y":2}\nb\t[1,2]\n', {"header": False}, [("a", '{"x":1,"y":2}'), ("b", "[1,2]")]),
+    "extension": ("a\tx,y\nb\tx,z\n", {"name": "DATA.TSV.gz", "header": False}, [("a", "x,y"), ("b", "x,z")]),
     "wrong extension": ("key,value\na,x\ty\nb,2\n", {"name": "data.tsv"}, [("a", "x\ty"), ("b", "2")]),
 }  # fmt: skip
 
@@ -69,15 +69,13 @@ def test_short_row_is_reported_and_does_not_change_the_delimiter():
 
 def test_quoted_cell_that_is_longer_than_the_sample_does_not_change_the_delimiter():
     rows = [("a:1", "x"), ("a:2", "one, two\n" * 2 * csv_parsing.SAMPLE_LINES)]
-    assert read(written(rows, delimiter=";"))[0] == rows
+    assert read(written(rows, delimiter=";"), header=False)[0] == rows
 
 
 FILLER = [(f"f:{number}", "x") for number in range(2 * csv_parsing.SAMPLE_LINES)]
 OF_DATABASES = {
-    "marks in distant rows": [("q:1", '"Never again, he said'), ("q:2", "plain"), ("q:3", 'pipe 3/4"'), ("q:4", "end")],
     "mark that is never closed": [("q:1", '"Never again'), ("q:2", "plain")],
     "text after the closing mark": [("q:1", '"Never" he said')],
-    "mark that is not closed within the sample": [("q:1", '"Never'), *FILLER],
     "marks within another cell": [("q:1", 'pipe 3/4"'), ("q:2", '"Well, no"')],
 }
 
@@ -89,7 +87,7 @@ def test_quotation_marks_in_a_file_of_a_database_are_text(name, above):
     rows = above + OF_DATABASES[name]
     found, notes = read("".join(f"{key}\t{value}\n" for key, value in [("key", "value"), *rows]))
     assert found == rows
-    assert "kept as text; --quoting csv" in notes
+    assert "--quoting none" in notes
 
 
 @pytest.mark.parametrize("above", [[], [("a", '"1, 2"'), *FILLER]], ids=["first", "late"])
@@ -104,6 +102,8 @@ def test_lines_that_may_be_one_row_or_two_are_refused_until_the_quoting_is_given
 
 WIDE = "".join(f"f:{number}\tx\ty\n" for number in range(2 * csv_parsing.SAMPLE_LINES))
 SWALLOWING = {
+    "marks in distant rows": 'key\tvalue\nq:1\t"Never again\nq:2\tplain\nq:3\tpipe 3/4"\nq:4\tend\n',
+    "not closed within the sample": f'key\tvalue\tnote\nq:1\t"Never\ty\n{WIDE}',
     "closed after the sample": f'key\tvalue\tnote\nq:1\t"a\ty\n{WIDE}q:2\t3/4"\ty\n',
     "late, with unlike keys": f'key\tvalue\tnote\nq:1\t"a, b"\ty\n{WIDE}9f\t"a\ty\nc3\t3/4"\ty\n',
     "tab at the end of a row": 'key\tvalue\nq:1\t"a\nq:2\tb\t\nq:3\t3/4"\n',
@@ -120,9 +120,10 @@ def test_rows_of_a_database_are_never_joined(name):
         found = read(text)[0]
     except BadInput as error:
         found = str(error)
-    assert found == read(text, quoting="none")[0] or "pass --quoting csv or --quoting none" in found
+    assert found == read(text, quoting="none")[0] or "pass --quoting" in found
 
 
+@pytest.mark.parametrize("delimiter", "\t|")
 @pytest.mark.parametrize(
     "rows",
     [
@@ -131,38 +132,91 @@ def test_rows_of_a_database_are_never_joined(name):
         '1\t"Never"\n2\tword\n',
         '1\t"Never"\n2\t7\n',
         'a\t"1, 2"\nb\t3, 4\n',
+        'a\t"33a64df5"\nb\t"9f2c01"\n',
+        'a\t""\n',
+        "a\tone\\ntwo\n",
+        "a\t\\N\n",
+        "a\tC:\\\\Users\n",
     ],
 )
-def test_marks_that_follow_no_rule_are_neither_kept_nor_removed(rows):
-    with pytest.raises(BadInput, match=r"line 2: .* pass --quoting csv or --quoting none"):
-        read("key\tvalue\n" + rows)
+def test_row_that_several_quotings_can_have_written_is_refused(rows, delimiter):
+    with pytest.raises(BadInput, match=r"line 2: .* pass --quoting"):
+        read(f"key\tvalue\n{rows}".replace("\t", delimiter))
 
 
-@pytest.mark.parametrize(
-    ("rows", "values"),
-    [
-        ('a\t"x"\nb\t"y"\nc\t\n', ["x", "y", ""]),  # FORCE_QUOTE of PostgreSQL
-        ('a\t"two words"\nb\t"3/4"""\nc\tword\n', ["two words", '3/4"', "word"]),  # SQLite
-    ],
-)
-def test_quotes_that_a_cell_does_not_need_are_removed_if_the_file_shows_them_to_be_quotes(rows, values):
-    assert [value for _, value in read("key\tvalue\n" + rows)[0]] == values
+@pytest.mark.parametrize("row", ["a,\\N", '"a",\\N', "a,one\\ntwo", 'a,"C:\\\\Users"'])
+@pytest.mark.parametrize("above", [[], FILLER], ids=["first", "late"])
+def test_backslash_between_commas_that_may_be_an_escape_is_refused(above, row):
+    with pytest.raises(BadInput, match=rf"line {len(above) + 2}: a backslash .* pass --quoting"):
+        read(written([("key", "value"), *above]) + row + "\r\n")
+
+
+def test_carriage_return_that_may_end_a_value_of_mysql_is_refused():
+    with pytest.raises(BadInput, match=r"line 2: .* a CR could be text: pass --quoting"):
+        read("a\tx\r\nb\ty\n", header=False)
+    assert read("key\tvalue\na\tx\r\nb\ty\n")[0] == [("a", "x"), ("b", "y")]
+
+
+OF_ONE_QUOTING = {
+    "doubled marks": ('key\tvalue\na\t"two words"\nb\t"3/4"""\nc\tword\n', ["two words", '3/4"', "word"]),
+    "quoted header": ('"key"\t"value"\n"a"\t"x"\n', ["x"]),
+    "quoted line break": ('key\tvalue\na\t"x\ny"\n', ["x\ny"]),
+    "quoted delimiter": ('key|value\na|"x|y"\n', ["x|y"]),
+    "unknown escape": ("key\tvalue\na\tC:\\new\nb\tC:\\Users\n", ["C:\\new", "C:\\Users"]),
+    "unknown escape, commas": ('key,value\na,C:\\Notes\nb,"x, y"\n', ["C:\\Notes", "x, y"]),
+    "JSON in CSV": ('key,value\na,"[""x\\ny""]"\n', ['["x\\ny"]']),
+    "plain JSON": ('key\tvalue\na\t["x\\"\\ny"]\n', ['["x\\"\\ny"]']),
+    "escaped line break": ("key\tvalue\na\tx\\\ny\nb\t\\N\n", ["x\ny", None]),
+    "escaped marks": ('"key","value"\n"a","say \\"hi\\", Ada"\n"b",\\N\n', ['say "hi", Ada', None]),
+    "escaped comma": ("key,value\na,x\\,y\n", ["x,y"]),
+}
+
+
+@pytest.mark.parametrize("name", OF_ONE_QUOTING)
+def test_file_that_only_one_quoting_can_have_written_is_read(name):
+    text, values = OF_ONE_QUOTING[name]
+    assert [value for _, value in read(text)[0]] == values
+
+
+VALUES = ["cr\r", '"etag"', "a\tb,c", "one\r\ntwo\nthree\rfour", "C:\\new\\", "\\N", None, ""]
+OF_SERVERS = {
+    "backslash": ("\t", [r"cr\r", '"etag"', r"a\tb,c", r"one\r\ntwo\nthree\rfour", r"C:\\new\\", r"\\N", r"\N", ""]),
+    "mysql": ("\t", ["cr\r", '"etag"', "a\\\tb,c", "one\r\\\ntwo\\\nthree\rfour", "C:\\\\new\\\\", "\\\\N", "\\N", ""]),
+    "mysql-enclosed": (
+        ",",
+        ['"cr\r"', '"\\"etag\\""', '"a\tb,c"', '"one\r\\\ntwo\\\nthree\rfour"', r'"C:\\new\\"', r'"\\N"', r"\N", '""'],
+    ),
+}
+"""The delimiter, and the cells that COPY, INTO OUTFILE, and INTO OUTFILE with ENCLOSED BY write for `VALUES`."""
+
+
+@pytest.mark.parametrize("quoting", OF_SERVERS)
+def test_file_of_a_database_is_read_with_its_quoting(quoting):
+    delimiter, cells = OF_SERVERS[quoting]
+    text = "".join(f"{number}{delimiter}{cell}\n" for number, cell in enumerate(cells))
+    assert [value for _, value in read(text, quoting=quoting, header=False)[0]] == VALUES
+
+
+@pytest.mark.parametrize("text", ['a,"x\n', 'a,"x"y\n', 'a,x"y"\n'])
+def test_mark_that_encloses_no_cell_is_refused_in_a_file_of_mysql(text):
+    with pytest.raises(BadInput, match="encloses no cell"):
+        read(text, quoting="mysql-enclosed", header=False, delimiter=",")
 
 
 def test_damaged_row_does_not_turn_the_quotes_of_all_others_into_text():
-    with pytest.raises(BadInput, match="line 3: the row is not valid CSV"):
-        read('"a:1"\t"x"\n"a:2"\t"y"\n"a:3"\t"z')
+    with pytest.raises(BadInput, match="pass --quoting"):
+        read('"a:1"\t"x"\n"a:2"\t"y"\n"a:3"\t"z', header=False)
 
 
 @pytest.mark.parametrize("above", range(csv_parsing.SAMPLE_LINES - 2, csv_parsing.SAMPLE_LINES + 1))
 def test_first_quoted_cell_may_cross_the_end_of_the_sample(above):
     rows = [*FILLER[:above], ("a", "one\ntwo")]
-    assert read(written(rows, delimiter="\t"))[0] == rows
+    assert read(written(rows, delimiter="\t"), header=False)[0] == rows
 
 
 def test_carriage_return_that_mysql_does_not_escape_is_text():
     text = "a:1\tone\r\\\ntwo\na:2\tx\n"
-    assert read(text, quoting="backslash")[0] == [("a:1", "one\r\ntwo"), ("a:2", "x")]
+    assert read(text, quoting="backslash", header=False)[0] == [("a:1", "one\r\ntwo"), ("a:2", "x")]
     with pytest.raises(BadInput, match="bare carriage return"):
         read("a:1\tx\ra:2\ty\n", quoting="backslash", header=False)
 
@@ -172,20 +226,20 @@ def test_long_first_cell_does_not_stall_the_search_for_a_header():
         read("1" * 500_000 + " x,a\n2 x,b\n")
 
 
-def test_summary_reports_cells_that_span_lines_and_escapes_that_were_kept():
+def test_summary_reports_cells_that_span_lines():
     check_wording(read('key\tvalue\na\tC:\\new\nb\t"1\n2\n3"\nc\t"4\n5"\n')[1])
 
 
 def test_escapes_of_postgresql_and_mysql_are_read_on_request():
     text = 'a:1\t"x\\ty\\\\\na:2\t\\N\na:3\t\\\\N\na:4\tone\\\ntwo\\\t\\0\na:5\t\\n'
     expected = [("a:1", '"x\ty\\'), ("a:2", None), ("a:3", "\\N"), ("a:4", "one\ntwo\t\0"), ("a:5", "\n")]
-    assert read(text, quoting="backslash")[0] == expected
+    assert read(text, quoting="backslash", header=False)[0] == expected
     with pytest.raises(BadInput, match=r"line 2: .* ends with a backslash"):
         read("a:1\tx\na:2\ty\\", quoting="backslash")
 
 
 def test_end_marker_of_pg_dump_is_no_row_and_mixed_line_endings_are_refused():
-    assert read("a:1\tx\r\n\\.\n", quoting="backslash")[0] == [("a:1", "x")]
+    assert read("a:1\tx\r\n\\.\n", quoting="backslash", header=False)[0] == [("a:1", "x")]
     with pytest.raises(BadInput, match="a CR may belong to a value"):
         read("a:1\tx\r\na:2\ty\n", quoting="backslash")
 
@@ -193,9 +247,7 @@ def test_end_marker_of_pg_dump_is_no_row_and_mixed_line_endings_are_refused():
 @pytest.mark.parametrize(
     ("text", "options", "remark"),
     [
-        ('id|name\na|"quoted"\n', {}, "--quoting none keeps them"),
-        ('"1","x"\n"2",\\N\n', {"header": False}, "--quoting backslash"),
-        ('"1","x"\n', {"header": False, "quoting": "backslash"}, "ENCLOSED BY"),
+        ('"1","x"\n', {"header": False, "quoting": "backslash"}, "--quoting mysql-enclosed"),
         ("id,name\n1,a\nid,email\n2,b\n", {}, "header of a joined file"),
     ],
 )

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.unit.transfer.test_import_files import dry_run, entries
-from zkv.transfer import json_objects, text_input
+from zkv.transfer import text_input
 
 SOON_S = int(time.time()) // 86400 * 86400 + 30 * 86400
 SOON = datetime.fromtimestamp(SOON_S, UTC)
@@ -233,7 +233,7 @@ def test_row_numbers_are_refused_with_the_option_that_skips_them(name):
     [
         (FRAMES["pandas"], "--key-column 1", {"0": "A-1", "1": "B-2"}),
         (",sku,name\n0,A-1,Bolt\n", "--key-column sku --as-dict", {"A-1": {"sku": "A-1", "name": "Bolt"}}),
-        (",name,price\nA-1,Bolt,1\n", "", {"A-1": "Bolt"}),
+        (",name,price\nA-1,Bolt,1\n", "--header", {"A-1": "Bolt"}),
         (",name\n0,Bolt\n1,Nut\n", "--header", {"0": "Bolt", "1": "Nut"}),
         (",name\n0,Bolt\n", "--key-column name", {"Bolt": "0"}),
     ],
@@ -255,7 +255,6 @@ def test_object_of_keys_is_refused_with_the_option_that_reads_it(indent):
 @pytest.mark.parametrize("size", range(1, 12))
 def test_object_of_keys_is_read_in_pieces_of_any_size(size, monkeypatch):
     monkeypatch.setattr(text_input, "_PIECE_CHARACTERS", size)
-    monkeypatch.setattr(json_objects, "_READ_CHARACTERS", size)
     assert entries(json.dumps(SETTINGS), "--format=json-map") == SETTINGS
 
 

@@ -40,17 +40,16 @@ def entries(data, *options):
 
 
 VARIANTS = {
-    **{name: CLEAN.encode(name) for name in ("utf-8", "utf-8-sig", "utf-16", "utf-16-be", "cp1252")},
+    **{name: CLEAN.encode(name) for name in ("utf-8", "utf-8-sig", "utf-16", "utf-16-be")},
     "crlf": CLEAN.replace("\n", "\r\n"),
     "cr": CLEAN.replace("\n", "\r"),
     "semicolons": "sku;name\n007;Café\nB-2;Nut, large",
-    "tabs": "SKU\tProduct Name\n007\tCafé\nB-2\tNut, large\n",
+    "tabs": "SKU\tName\n007\tCafé\nB-2\tNut, large\n",
     "sep": "\ufeffsep=;\r\nsku;name\r\n007;Café\r\nB-2;Nut, large\r\n",
     "empty rows": '\n,\nsku,name\n\n007,Café\n , \nB-2,"Nut, large"\n,\n',
     "title": "Stock\nMarch,\n\n" + CLEAN,
     "empty columns": CLEAN.replace("\n", ",,\n"),
     "spaces": 'sku, name\n007, Café\nB-2, "Nut, large"\n',
-    "no header": CLEAN.partition("\n")[2],
 }
 
 
@@ -63,7 +62,7 @@ def test_csv_variant_gives_the_same_entries(name):
     ("data", "options", "expected"),
     [
         ('key,value\na,"1\r\n\r\n""2"""\nb,\n', "", {"a": '1\r\n\r\n"2"', "b": ""}),
-        ("sku;price\na;1,5\n", "", {"a": "1,5"}),
+        ("sku;price\na;1,5\n", "--header", {"a": "1,5"}),
         ("name,Ada\ncity,Paris\n", "--no-header", {"name": "Ada", "city": "Paris"}),
         ("Liste\nArtikel,Farbe\nHut,rot\n", "--header", {"Hut": "rot"}),
         ("Made,today\nsku,name\na,b\n", "--skip-lines 1", {"a": "b"}),
@@ -73,6 +72,8 @@ def test_csv_variant_gives_the_same_entries(name):
         ("key,value\na,1\na,2\n", "--duplicates first", {"a": "1"}),
         ("key,value\na,1\na,2\n", "--duplicates last", {"a": "2"}),
         ("key,value\na,Привет\n".encode("cp1251"), "--encoding cp1251", {"a": "Привет"}),
+        (CLEAN.encode("cp1252"), "--encoding cp1252", STORED),
+        (CLEAN.encode("utf-8-sig"), "--encoding cp1252", STORED),
         ("", "", {}),
         ('\ufeff\r\n{"key": "a", "value": 1}\r\n\r\n {"value": null, "key": "b"}', "", {"a": 1, "b": None}),
         ('{"key": "a", "value": 1, "expires_at": "1970-01-01T00:00:00Z"}', "--ttl-format date", {}),
@@ -89,7 +90,17 @@ def test_ttl_option_applies_only_to_rows_without_a_ttl():
 
 
 def test_summary_names_the_header_and_everything_skipped():
-    check_wording(dry_run("Stock\nsku,name,price\n\na ,Café,1\na ,Café,1\n".encode("cp1252")).stderr)
+    check_wording(dry_run("Stock\nsku,name,price\n\na ,Café,1\na ,Café,1\n").stderr)
+
+
+@pytest.mark.parametrize("first", ["ipv4,hostname", "0,1", "error_message,Invalid email", "role,user", "user:1,Ada"])
+def test_first_row_is_a_header_or_data_only_as_the_options_say(first):
+    data = f"{first}\nuser:2,5\n"
+    refused = dry_run(data)
+    assert (refused.exit_code, refused.stdout) == (2, "")
+    assert "pass --header or --no-header" in refused.stderr
+    assert list(entries(data, "--header")) == ["user:2"]
+    assert list(entries(data, "--no-header")) == [first.partition(",")[0], "user:2"]
 
 
 GOOD = '{"key": "a", "value": 1}\n'
@@ -107,6 +118,9 @@ REFUSED = {
     "key is second": ("value,key\n1,a\n", 1),
     "duplicate": ("sku,name\na,b\na,c\n", 3),
     "other script": ("key,value\na,Привет\n".encode("cp1251"), 2),
+    "Western code page": (CLEAN.encode("cp1252"), 2),
+    "Redis snapshot": (b"REDIS0011\xfa\x09redis-ver", 0),
+    "Valkey snapshot": (b"VALKEY080\xfa\x0avalkey-ver", 0),
     "mixed encodings": ("key,value\na,é\n".encode() + b"b,\xe9\n", 3),
     "nul": ("key,value\na,b\0\n", 2),
     "ttl with a unit": ('{"key": "b", "value": 1, "ttl": "5m"}', 1),

@@ -15,11 +15,12 @@ from tests.support.wording import check_wording
 from tests.unit.transfer.test_import_files import CLEAN, STORED, dry_run, entries
 from zkv.dump import scratch
 from zkv.transfer import json_objects, text_input
-from zkv.transfer.compression import _stream_of
+from zkv.transfer.compression import _Stream
 from zkv.transfer.csv_rows import read_csv
 from zkv.transfer.jsonl import read_json
 from zkv.transfer.records import BadInput, ReadOptions
 from zkv.transfer.text_input import TextInput
+from zkv.values import TYPED
 
 COMPRESSORS = {"gzip": gzip.compress, "bzip2": bz2.compress, "xz": lambda data: lzma.compress(data, preset=0)}
 ITEMS = [
@@ -31,7 +32,7 @@ ITEMS = [
 def records(chunks):
     """Return the records of a pipe that delivers `chunks`."""
     options = ReadOptions()
-    text = TextInput(_stream_of(iter(chunks)), "-", options, [])
+    text = TextInput(_Stream(iter(chunks)), "-", options, [])
     return read_csv(text, options, []) if text.format == "csv" else read_json(text, options, [])
 
 
@@ -39,7 +40,6 @@ def records(chunks):
 @pytest.mark.parametrize("indent", [None, 2])
 def test_array_is_read_wherever_its_pieces_end(indent, size, monkeypatch):
     monkeypatch.setattr(text_input, "_PIECE_CHARACTERS", size)
-    monkeypatch.setattr(json_objects, "_READ_CHARACTERS", size)
     joined = "".join("\ufeff" + json.dumps(part, indent=indent) + "\r\n" for part in (ITEMS[:3], [], ITEMS[3:]))
     assert entries(joined) == {item["key"]: item["value"] for item in ITEMS}
 
@@ -50,6 +50,21 @@ def test_lines_are_numbered_wherever_their_pieces_end(size, monkeypatch):
     lines = ["ab\r\n", "\r\n", "c\r", "de\n", "\n", "f"]
     text = TextInput(io.BytesIO("".join(lines).encode()), "-", ReadOptions(), [])
     assert list(text.lines()) == list(enumerate(lines, 1))
+
+
+def test_numbers_in_an_array_are_those_of_python():
+    numbers = [10**30, -(2**63) - 1, 0.1, 1e22, -0.0, float("nan"), float("-inf")]
+    (record,) = records([json.dumps([{"key": "a", "value": numbers}]).encode()])
+    assert record.value == TYPED.encode(numbers)
+
+
+def test_interruption_while_an_array_is_read_is_not_reported_as_invalid_json():
+    def pieces():
+        yield 1, '[{"key": '
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        list(json_objects.objects_of_arrays(pieces(), None))
 
 
 def test_empty_array_from_a_pipe_has_no_entries():
@@ -64,6 +79,11 @@ INVALID_ARRAYS = {
     "no comma": (FIRST + '\n{"key": "b", "value": 1}]', 2),
     "number": (FIRST + ",\n\n5]", 3),
     "no key": (FIRST + ', {"value": 1}]', 1),
+    "field twice": (FIRST + ',\n{"key": "b", "value": {"x": 1, "x": 2}}]', 2),
+    "lone surrogate": (FIRST + ',\n{"key": "b", "value": "\\ud800"}]', 2),
+    "nested too deeply": (FIRST + ',\n{"key": "b", "value": ' + "[" * 5000, 2),
+    "invalid bytes": (FIRST.encode() + b',\n{"key": "b", "value": "\xe9"}]', 2),
+    "invalid bytes after the end": (FIRST.encode() + b"]\n\xe9", 2),
     "text after the end": (FIRST + "]\nmore", 2),
 }
 
@@ -127,7 +147,7 @@ def test_endless_valid_input_stops_before_the_temporary_directory_is_full(monkey
 
 FORMATS = {
     "csv": (b"key,value\n", b'k,"%s"\n', b""),
-    "tsv": (b"key\tvalue\n", b'k\t"%s\n', b""),
+    "tsv": (b"key\tvalue\n", b'k\t%s"\n', b""),
     "jsonl": (b"", b'{"key": "k", "value": "%s"}\n', b""),
     "array": (b"[", b'{"key": "k", "value": "%s"},', b'{"key": "k", "value": 1}]'),
 }

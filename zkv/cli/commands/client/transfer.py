@@ -103,8 +103,8 @@ def _delimiter(_: click.Context, __: click.Parameter, value: str | None) -> str 
 
 @operation("""\
   zkv import keys.jsonl                          lines of `zkv export`, or such as {"key": "a", "value": 1}
-  zkv import products.csv                        the first column is the key, and the second is the value
-  zkv import products.csv --dry-run              print what would be stored
+  zkv import products.csv --header               the first column is the key, and the second is the value
+  zkv import products.csv --header --dry-run     print what would be stored
   zkv import products.csv --key-column sku --as-dict --key-prefix product:
   zkv import redis://localhost:6379/0            copy a Redis database; needs zkv[redis]
 
@@ -134,17 +134,21 @@ The exit status is 5 if keys of Redis cannot be copied, even in a dry run, or if
     type=click.Choice(["jsonl", "csv", "json-map"]),
     help="The file's format. json-map is one JSON object of keys and values.  [default: by its name or content]",
 )
-@click.option("--encoding", metavar="NAME", help="The file's encoding.  [default: detected]")
+@click.option("--encoding", metavar="NAME", help="The encoding of a file without a byte order mark.  [default: UTF-8]")
 @click.option(
     "--delimiter", metavar="CHAR", callback=_delimiter, help="CSV: a character or `tab`.  [default: detected]"
 )
 @click.option(
     "--quoting",
-    type=click.Choice(["csv", "none", "backslash"]),
-    help="CSV: cells may be in quotes, are plain text, or have the escapes of PostgreSQL and MySQL.  "
-    "[default: csv; detected if the delimiter is a tab]",
+    type=click.Choice(["csv", "none", "backslash", "mysql", "mysql-enclosed"]),
+    help="CSV: cells may be in quotes, are plain text, or have the escapes of PostgreSQL, of MySQL, or of MySQL "
+    "with ENCLOSED BY.  [default: the one that can have written the file]",
 )
-@click.option("--header/--no-header", default=None, help="CSV: whether there is a header.  [default: detected]")
+@click.option(
+    "--header/--no-header",
+    default=None,
+    help="CSV: whether there is a header. Needed unless options select its names, or these are key and value.",
+)
 @click.option("--skip-lines", type=click.IntRange(min=0), default=0, metavar="N", help="Ignore the first N lines.")
 @click.option("--key-column", metavar="COLUMN", help="The key's column (name, or number from 1) or JSON field.")
 @click.option("--value-column", metavar="COLUMN", help="The value's column or JSON field.")
