@@ -305,8 +305,18 @@ def random_table(rng):
     return [[key, *(cell() for _ in range(width - 1))] for key in keys]
 
 
+def read_with_quoting_if_asked(text, name, options, counts):
+    try:
+        return read(text, name, **options)[0]
+    except BadInput as error:
+        if "pass --quoting with csv" not in str(error):
+            raise
+    counts["asked"] += 1
+    return read(text, name, quoting="csv", **options)[0]
+
+
 def outcomes(header, seeds):
-    """Return how many random tables were imported and refused. Fail if one is misread."""
+    """Return how many random tables were imported, needed --quoting, and were refused. Fail if one is misread."""
     counts = Counter()
     for seed in seeds:
         rng = random.Random(seed)
@@ -314,7 +324,7 @@ def outcomes(header, seeds):
         text = written([names[: len(rows[0])]] * bool(names) + rows, **dialect)
         name = rng.choice(("-", "data.txt", "data.tsv" if dialect["delimiter"] == "\t" else "data.csv"))
         try:
-            found = read(text, name, **options)[0]
+            found = read_with_quoting_if_asked(text, name, options, counts)
         except BadInput as error:
             counts["refused" if "--delimiter" in str(error) or "--quoting" in str(error) else f"{seed}: {error}"] += 1
         else:
@@ -328,7 +338,8 @@ def outcomes(header, seeds):
 @pytest.mark.parametrize("header", HEADERS)
 def test_random_table_is_imported_exactly_or_refused_with_the_cause(header, tables):
     counts = outcomes(header, range(tables))
-    assert counts.keys() <= {"imported", "refused"}
+    assert counts.keys() <= {"imported", "asked", "refused"}
+    assert counts["asked"] < 0.05 * tables
     assert counts["refused"] < (0.2 if header == "none" else 0.02) * tables
 
 
