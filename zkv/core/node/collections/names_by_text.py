@@ -6,6 +6,7 @@ Invariant: no stored name begins with `BY_TEXT`, because every verb that takes a
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import wraps
 from typing import Any, Final
 
 from zkv.core.node.collections.collection import Collection
@@ -55,4 +56,9 @@ def resolving(verb: str, function: Callable[..., Any]) -> Callable[..., Any]:
     resolve = RESOLVERS.get(verb)
     if resolve is None:
         return function
-    return lambda collection, names, *arguments: function(collection, resolve(collection, names), *arguments)
+
+    @wraps(function)
+    def call(collection: Collection, names: Any, *arguments: Any) -> Any:
+        return function(collection, resolve(collection, names), *arguments)
+
+    return call
