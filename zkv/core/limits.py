@@ -97,6 +97,8 @@ SHARE_BYTES: Final = 36 * MIB
 """Its keys and written values in one shard, and the results there: two values of the default maximum size, and more."""
 GRACE_MS: Final = 4000
 """The time that a large transaction may ask for between two steps, besides the usual time."""
+HOLD_MS: Final = 500
+"""The longest time for which a transaction that only reads may keep writers away without locks."""
 OPEN_TRANSACTIONS: Final = 1024
 """Records and intents in one shard."""
 OPEN_TRANSACTION_BYTES: Final = 128 * MIB

@@ -29,7 +29,7 @@ OPERATIONS: Final = {
     "range": ("range",),
     "collection read": ("evaluate", "read_series"),
     "collection write": ("collection", "series"),
-    "transaction step": ("atomic", "lock", "prepare", "commit", "finish", "abort", "draft"),
+    "transaction step": ("atomic", "lock", "prepare", "commit", "finish", "abort", "draft", "hold"),
     "watch or wait": ("watch", "await", "poll"),
     "mixed batch": ("mixed",),
     "dump": ("barrier", "release"),

@@ -12,8 +12,15 @@ from zkv.client.transactions.coordinator import Expectation, execute_atomically
 from zkv.client.transactions.view import read_atomically
 from zkv.core import operations
 from zkv.core.keys import pack_tuple
+from zkv.core.node.execution import read_holds
 from zkv.core.protocol import wire
 from zkv.errors import AccessDenied, ConditionFailed, TimedOut, ZkvError
+
+
+@pytest.fixture(autouse=True)
+def _nodes_grant_no_holds(monkeypatch):
+    """No result may depend on a hold, so the writers of these tests are never delayed by one."""
+    monkeypatch.setattr(read_holds, "MAX_HOLDS", 0)
 
 
 @pytest.fixture

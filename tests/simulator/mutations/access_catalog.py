@@ -43,7 +43,7 @@ def rule_56_fast_steps_not_checked(patch: Patch) -> None:
 @user_mutation
 def rule_56_writing_verbs_taken_for_reads(patch: Patch) -> None:
     """An atomic step needs only the right to read for any call on a collection."""
-    original: Any = patch.set(needs, "_may_change", lambda inner: inner.op != operations.COLLECTION and original(inner))
+    original: Any = patch.set(needs, "may_change", lambda inner: inner.op != operations.COLLECTION and original(inner))
 
 
 @user_mutation

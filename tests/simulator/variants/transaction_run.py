@@ -20,7 +20,13 @@ from tests.simulator.transactions.workload import TransactionWorkload
 from zkv.core import operations
 from zkv.core.settings import ClusterSettings
 
-OPS: Final = (operations.RANGE, *sorted(operations.PACKED - {operations.REPLACE}), operations.AWAIT, operations.KIND)
+OPS: Final = (
+    operations.RANGE,
+    *sorted(operations.PACKED - {operations.REPLACE}),
+    operations.AWAIT,
+    operations.KIND,
+    operations.HOLD,
+)
 LIMITED_SHARE: Final = 0.3
 """The fraction of runs without disks that have a memory limit."""
 LIMITS_BYTES: Final = (2000, 3000, 5000)

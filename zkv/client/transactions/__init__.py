@@ -13,6 +13,7 @@
     portions           divides the commit of a large transaction into steps that are executed quickly
     least_size         the room that the writes take at least, so that a cache can refuse them before it evicts
     lockless_reads     commits a transaction that only reads, without writing anything
+    holds              keeps writers away from such a transaction for a moment, if it has had conflicts
     watched_keys       requires that keys have not been written since an earlier moment, for the gateway's WATCH
     decided            the committed transactions that the nodes may still be finishing
 

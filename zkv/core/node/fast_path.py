@@ -188,7 +188,8 @@ class FastPath:
             return False
         if not self.admission.admits_all(shards, state.map.version, op in WRITES, ttls is not None):
             return False
-        if shard in storage.store.locks.by_shard and self._meets_lock(op, shard, key):
+        locks = storage.store.locks
+        if (shard in locks.by_shard or locks.held) and self._meets_lock(op, shard, key):
             return False
         if self._lock_queue.places and self._lock_queue.concerns(client, shard, key):  # waiting requests go first
             return False
@@ -541,7 +542,7 @@ class FastPath:
             return False
         if store.spilled_bytes:  # the step may need a value that is on disk
             return False
-        may_be_blocked = store.locks.by_shard or self._lock_queue.places
+        may_be_blocked = store.locks.by_shard or store.locks.held or self._lock_queue.places
         if may_be_blocked and self._find_blocker(request):  # it must wait for a lock
             return False
         if state.cache_leases.is_active and any(map(state.cache_leases.concerns, written_keys(request))):  # SAFETY 63

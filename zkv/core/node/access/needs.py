@@ -22,9 +22,9 @@ from zkv.core.keys import (
 from zkv.core.namespaces import ConfinedPrefix, owner_of_prefix
 from zkv.core.node.access.rights import Denied, LockDenied, Rights
 from zkv.core.node.requests.request import ClientRequest
+from zkv.core.node.storage.locks import may_change
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import READS, VERBS
-from zkv.core.protocol.steps import DraftCall, Op, TransactionStep
+from zkv.core.protocol.steps import DraftCall, TransactionStep
 from zkv.core.protocol.waits import PREFIX
 from zkv.core.protocol.wire import Malformed
 
@@ -168,7 +168,7 @@ def _steps(rights: Rights, request: ClientRequest) -> ClientRequest:
     steps: Sequence[TransactionStep] = request.values or ()
     for step in steps:
         check_declared(rights, [inner.op for inner in step.ops])
-        rights.check_keys([inner.key for inner in step.ops if _may_change(inner)], True)
+        rights.check_keys([inner.key for inner in step.ops if may_change(inner)], True)
         used: list[Any] = [inner.key for inner in step.ops] + [read.key for read in step.reads]
         used += [partition_prefix(span.low) for span in step.ranges]
         try:
@@ -182,18 +182,12 @@ def _steps(rights: Rights, request: ClientRequest) -> ClientRequest:
     return _own_records(rights, request._replace(values=own))
 
 
-def _may_change(inner: Op) -> bool:
-    if inner.op == operations.COLLECTION:
-        return VERBS[inner.value[0]].effect != READS
-    return inner.op in operations.WRITES
-
-
 def _declare(declaration: Declaration, names: str) -> dict[int, Declaration]:
     return {getattr(operations, name): declaration for name in names.split()}
 
 
 DECLARATIONS: Final[dict[int, Declaration]] = {
-    **_declare(_keys, "GET GET_ANY GET_STALE CACHED_GET CACHED_EXISTS EXISTS TTL KIND AWAIT"),
+    **_declare(_keys, "GET GET_ANY GET_STALE CACHED_GET CACHED_EXISTS EXISTS TTL KIND AWAIT HOLD"),
     **_declare(_written_keys, "PUT PUT_IF_ABSENT PUT_IF_PRESENT PUT_IF_VERSION PUT_KEEPING_TTL GETSET APPEND"),
     **_declare(_written_keys, "PUT_VALUE PUT_VALUE_IF_PRESENT DELETE DELETE_IF_VERSION TOUCH RENEW"),
     **_declare(_written_keys, "INCR INCR_WITH_TTL INCR_IF_PRESENT INCR_INTEGER INCR_DECIMAL"),

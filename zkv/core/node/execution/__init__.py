@@ -15,6 +15,7 @@ The steps of transactions (SAFETY 42 to 49), which `zkv.client.transactions` dri
 - `trimmer`: removes the entries of streams that are too old, and streams that have no others.
 - `blockers`: finds the locks for which a request must wait.
 - `lock_queue`: holds the requests that wait for a lock.
+- `read_holds`: keeps writers away from the keys of readers that take no locks, for a limited share of the time.
 - `order`: keeps a request from overtaking a write of its client, in whichever queue that waits.
 - `item_waits`: the long polls of blocking pops, which a commit wakes.
 - `resolver`: finishes the participants of committed transactions, and resolves those that clients have left.

@@ -140,9 +140,12 @@ class LockQueue:
         return op != operations.PREPARE and self.state.storage.store.locks.find(shard, key) is None
 
     def blocks_step(self, op: int | bytes, shard: int, key: bytes, claim: Claim) -> bool:
-        """Return whether other transactions hold locks that a step needs, or other requests have precedence."""
+        """Return whether others lock or hold keys that a step needs, or other requests have precedence."""
         locks = self.state.storage.store.locks
         if shard in locks.by_shard and locks.conflicts(shard, key, claim):
+            return True
+        # A transaction that has its locks here is not held up, because the reader may be waiting for it.
+        if locks.held and locks.holds_written_key(claim) and locks.find(shard, key) is None:
             return True
         if shard not in self._by_shard:
             return False  # no request waits in this shard

@@ -33,11 +33,11 @@ from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES, PendingReply
 from zkv.core.node.requests.request import ClientRequest
-from zkv.core.node.storage.locks import Claim, Key, OpenTransaction
+from zkv.core.node.storage.locks import Claim, Key, OpenTransaction, may_change
 from zkv.core.node.storage.sessions import TOO_MANY_POPPED
 from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.protocol import wire
-from zkv.core.protocol.collections import CODE_POPPED, READS, VERBS
+from zkv.core.protocol.collections import CODE_POPPED
 from zkv.core.protocol.messages import WritesPart
 from zkv.core.protocol.steps import (
     COMMITTED,
@@ -72,13 +72,7 @@ RESOLVER: Final = Writer(SYSTEM, wire.DELETE_EVENT, 0, 0)
 
 def may_write(ops: Iterable[Op]) -> bool:
     """Return whether these operations could change a key if a retry evaluated them again (SAFETY 24)."""
-    for step_op in ops:
-        if step_op.op == operations.COLLECTION:
-            if VERBS[step_op.value[0]].effect != READS:
-                return True
-        elif step_op.op in operations.WRITES:
-            return True
-    return False
+    return any(map(may_change, ops))
 
 
 def may_finish_record(record: OpenTransaction) -> bool:

@@ -122,7 +122,8 @@ class Admission:
 
     def waits_for_lock(self, request: ClientRequest, reply: PendingReply, find_blocker: FindBlocker) -> bool:
         """Like `waits_for`, for a request that only locks can block."""
-        if not (self.state.storage.store.locks.by_shard or self.lock_queue.places):
+        locks = self.state.storage.store.locks
+        if not (locks.by_shard or locks.held or self.lock_queue.places):
             return False
         return self.waits_for(request, reply, find_blocker)
 

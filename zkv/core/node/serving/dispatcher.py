@@ -17,6 +17,7 @@ from zkv.core.node.access.rights import Denied
 from zkv.core.node.execution.collection_executor import CollectionExecutor
 from zkv.core.node.execution.lock_queue import LockQueue
 from zkv.core.node.execution.order import RequestOrder, written_keys
+from zkv.core.node.execution.read_holds import ReadHolds
 from zkv.core.node.execution.step_executor import StepExecutor
 from zkv.core.node.execution.validation import kind_of
 from zkv.core.node.measurements.latency_stats import REQUEST_ID_BYTES
@@ -36,6 +37,7 @@ from zkv.core.node.serving.handlers.base import RequestHandler
 from zkv.core.node.serving.handlers.cached_reads import CachedReadHandler
 from zkv.core.node.serving.handlers.collections import CollectionHandler
 from zkv.core.node.serving.handlers.dump_control import DumpControlHandler
+from zkv.core.node.serving.handlers.holds import HoldHandler
 from zkv.core.node.serving.handlers.keys import KeyHandler
 from zkv.core.node.serving.handlers.multi_shard_scans import MultiScanHandler
 from zkv.core.node.serving.handlers.queue_lists import QueueListHandler
@@ -83,6 +85,7 @@ class Dispatcher:
         self.steps = StepExecutor(primary, expiration, memory, lock_queue, self.scans.dumps)
         self.collections = CollectionExecutor(self.steps)
         self.subscriptions = Subscriptions(self.steps, watches)
+        self.read_holds = ReadHolds(state)
         self.cache_grants = CacheGrants(primary)
         executor = Executor(primary, expiration, memory, admission.deduplicator)
         keys = KeyHandler(admission, executor, read_leases)
@@ -99,6 +102,7 @@ class Dispatcher:
             "wait": WaitHandler(admission, self.steps.item_waits),
             "poll": PollHandler(admission, self.subscriptions),
             "step": self.step_handler,
+            "hold": HoldHandler(admission, self.read_holds),
             "collection": CollectionHandler(admission, self.collections),
             "queue list": QueueListHandler(admission),
             "usage": UsageHandler(admission, usage),

@@ -81,7 +81,7 @@ def expected_writes(state: NodeState, request: ClientRequest, chosen: Sequence[i
         op = request.op_at(at)
         shard = request.shards[at]
         key = request.keys[at]
-        if op not in operations.WRITES or (store.locks.by_shard and store.locks.blocks(shard, key, writes=True)):
+        if op not in operations.WRITES or store.locks.blocks(shard, key, writes=True):
             continue
         entry = written.get(key) or unpack_entry(store.entry(shard, key))
         _, old_value, old_expires_ms = entry

@@ -8,7 +8,8 @@ it, or when it is deleted.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import chain
 from math import inf
@@ -18,7 +19,8 @@ from typing import Any, Final
 from zkv.core import operations
 from zkv.core.keys import ended_streams_key, is_tuple, mark_key
 from zkv.core.protocol import wire
-from zkv.core.protocol.steps import COMMITTED, PREPARED, Intent, TransactionStep, has_state
+from zkv.core.protocol.collections import READS, VERBS
+from zkv.core.protocol.steps import COMMITTED, PREPARED, Intent, Op, TransactionStep, has_state
 
 Key = str | bytes
 MAX_FINISHED: Final = 32_768
@@ -32,14 +34,25 @@ _KEY: Final = attrgetter("key")
 _BOUNDS: Final = attrgetter("low", "high")
 
 
+def may_change(step_op: Op) -> bool:
+    """Return whether an unpacked operation can change its key. A call that only reads locks it as a write does."""
+    if step_op.op == operations.COLLECTION:
+        return VERBS[step_op.value[0]].effect != READS
+    return step_op.op in operations.WRITES
+
+
 class Claim:
     """The locks that a transaction holds or needs in one shard. Reads and ranges are shared, and writes exclusive."""
 
-    def __init__(self, reads: Iterable[Key], writes: Iterable[Key], ranges: Iterable[tuple[bytes, bytes]]) -> None:
+    def __init__(
+        self, reads: Iterable[Key], writes: Iterable[Key], ranges: Iterable[tuple[bytes, bytes]], ops: Sequence[Op] = ()
+    ) -> None:
         # Dicts serve as ordered sets, so that an intent is packed alike in every process.
         self.reads = dict.fromkeys(reads).keys()
         self.writes = dict.fromkeys(writes).keys()
         self.ranges = list(ranges)
+        self.ops = ops
+        """The operations of the step that needs the locks, if there is one."""
 
     @classmethod
     def of(cls, step: TransactionStep) -> Claim:
@@ -51,7 +64,7 @@ class Claim:
                 writes.append(step_op.key)
             else:
                 reads.append(step_op.key)
-        return cls(reads, writes, map(_BOUNDS, step.ranges))
+        return cls(reads, writes, map(_BOUNDS, step.ranges), step.ops)
 
     @cached_property
     def _tuple_writes(self) -> list[Any]:
@@ -218,13 +231,15 @@ class FinishedIntents:
 
 
 class Locks:
-    """The open transactions of one node. Only `Store` changes them."""
+    """The open transactions of one node. Only `Store` changes them, and only `ReadHolds` changes `held`."""
 
-    __slots__ = ("_indexes", "by_shard", "finished", "marks", "released", "size", "with_ended_streams")
+    __slots__ = ("_indexes", "by_shard", "finished", "held", "marks", "released", "size", "with_ended_streams")
 
     def __init__(self) -> None:
         self.by_shard: dict[int, dict[bytes, OpenTransaction]] = {}
         """Shard -> internal key -> its transaction. A shard without open transactions is not listed."""
+        self.held: Counter[Key] = Counter()
+        """Key -> the number of readers that hold it. Such a key blocks writes as a locked one does."""
         self.marks: dict[int, int] = {}
         """Shard -> the version of its entry under `mark_key`. Some stored shards have one. It has no meaning, and is
         neither a key nor a transaction.
@@ -292,8 +307,10 @@ class Locks:
         """Return the transaction with this internal key, or None."""
         return self.by_shard[shard].get(key) if shard in self.by_shard else None
 
-    def may_block(self, shards: Iterable[int], keys: Iterable[Key]) -> bool:
-        """Return False if no transaction in `shards` has locked any of `keys`, so that none of them needs `blocks`."""
+    def may_block(self, shards: Iterable[int], keys: Sequence[Key]) -> bool:
+        """Return False if none of `keys` is held, or locked in `shards`, so that none of them needs `blocks`."""
+        if self.held and not self.held.keys().isdisjoint(keys):
+            return True
         if not self.by_shard:
             return False
         with_locks = self.by_shard.keys() & shards
@@ -322,7 +339,9 @@ class Locks:
         return {anchor for lock in self.by_shard.get(shard, {}).values() for anchor in lock.intent.anchors}
 
     def blocks(self, shard: int, key: Key, *, writes: bool) -> bool:
-        """Return whether a lock keeps a plain operation from reading or writing `key`."""
+        """Return whether a lock or a hold keeps a plain operation from reading or writing `key`."""
+        if writes and key in self.held:
+            return True
         if shard not in self.by_shard:
             return False
         for lock in self._candidates(shard, (key,)):
@@ -332,6 +351,10 @@ class Locks:
             elif key in lock.claim.writes and lock.is_prepared:  # only a prepared write keeps a read out (SAFETY 45)
                 return True
         return False
+
+    def holds_written_key(self, claim: Claim) -> bool:
+        """Return whether a reader holds a key that a step may change."""
+        return any(step_op.key in self.held and may_change(step_op) for step_op in claim.ops)
 
     def blocks_range(self, shard: int, low: bytes, high: bytes) -> bool:
         """Return whether a transaction has prepared a write into a range."""

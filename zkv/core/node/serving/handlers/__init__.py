@@ -11,6 +11,7 @@
 - `watches`: long polls for changes.
 - `waits`: long polls for an item of a deque or queue.
 - `steps`: the steps of transactions.
+- `holds`: the holds with which readers keep writers away for a moment.
 - `collections`: calls on collections.
 - `queue_lists`: the work queues of a shard, for monitoring.
 - `usage`: the memory and the keys of the node, and the size of a key, for monitoring.
