@@ -90,7 +90,7 @@ REQUIRED_COUNTERS: Final = (
         for op in operations.TABLE
         if op not in (*limiter_run.OPS, *transaction_run.OPS, *operations.DUMP_CONTROL, operations.RENEW)
         and op != operations.REPLACE
-        and operations.TABLE[op].kind not in ("usage", "queue list", "cached read")
+        and operations.TABLE[op].kind not in ("usage", "queue list", "cached read", "hold")
     ),
 )
 """Counters that must be nonzero after many seeds. Otherwise the run has not tested what it is meant to test."""

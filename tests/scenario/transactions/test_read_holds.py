@@ -67,7 +67,8 @@ def test_reader_of_busy_keys_succeeds_without_locks_and_releases_them(read, may_
     runner = beside_writer(bench, may_lock=may_lock)
     first, second = read(runner)
     assert first == second
-    assert operations.HOLD in runner.sent and LOCKING.isdisjoint(runner.sent)
+    assert operations.HOLD in runner.sent
+    assert LOCKING.isdisjoint(runner.sent)
     assert held_keys(bench) == []
 
 
@@ -86,7 +87,8 @@ def test_rule_43_reads_are_validated_although_their_keys_were_held(read):
     runner.before = outlast_hold
     first, second = read(runner)
     assert first == second
-    assert operations.HOLD in runner.sent and operations.LOCK in runner.sent
+    assert operations.HOLD in runner.sent
+    assert operations.LOCK in runner.sent
 
 
 @pytest.mark.parametrize("read", READS)
@@ -96,7 +98,8 @@ def test_reader_takes_locks_instead_while_the_cluster_has_the_previous_version(r
     runner.core.state.cluster_version = cluster_version.PREVIOUS
     first, second = read(runner)
     assert first == second
-    assert operations.HOLD not in runner.sent and not LOCKING.isdisjoint(runner.sent)
+    assert operations.HOLD not in runner.sent
+    assert not LOCKING.isdisjoint(runner.sent)
 
 
 def test_function_that_fails_under_a_hold_releases_it():

@@ -47,6 +47,7 @@ class WatchedReads:
         self.all: list[Action] = [partial(self._without_locks, read) for read in reads]
         self.all += [partial(self._disturbed, read, self._move_flag) for read in (reads[0], self._read_in_turn)]
         self.all += [partial(self._disturbed, collections.read_only, collections.fill_or_empty)] * 2
+        self.all += [self._read_until_held]
         self.all += [self._watch, self._watch, self._move_flag] * 2
 
     def exercise(self, client: ClientProcess) -> Procedure[None]:
@@ -56,6 +57,7 @@ class WatchedReads:
         for action in (read, read, read, self._watch) * EXERCISE_ROUNDS:
             if self._actions.sim.clock.now_ms < until_ms:
                 yield from action(client)
+        yield from self._read_until_held(client)
 
     # --- Writers ------------------------------------------------------------------------------------------------------
 
@@ -143,8 +145,13 @@ class WatchedReads:
         """Run an action, and refuse its locks as the nodes do for a user that may only read."""
         return self._disturbed(action, self._move_flag, client, may_lock=False)
 
+    def _read_until_held(self, client: ClientProcess) -> Procedure[None]:
+        """Read the flags, and move them before each step until the reader asks for a hold, and sometimes afterwards."""
+        read = partial(self._read_in_commit, keys=self._flags)
+        return self._disturbed(read, self._move_flag, client, may_lock=self._rng.random() < 0.5, rate=1.0)
+
     def _disturbed(
-        self, action: Action, writer: Action, client: ClientProcess, *, may_lock: bool = True
+        self, action: Action, writer: Action, client: ClientProcess, *, may_lock: bool = True, rate: float = MOVE_RATE
     ) -> Procedure[None]:
         """Run an action, and sometimes a writer between its steps, which are too close together for other clients."""
         with closing(action(client)) as procedure:
@@ -155,7 +162,9 @@ class WatchedReads:
                 except StopIteration:
                     return
                 op = step.plan.op if isinstance(step, Watched) else None
-                if op == operations.ATOMIC and self._rng.random() < MOVE_RATE:
+                if op == operations.HOLD:
+                    rate = MOVE_RATE
+                if op == operations.ATOMIC and self._rng.random() < rate:
                     yield from writer(client)
                 try:
                     if not may_lock and op in (operations.LOCK, operations.PREPARE):

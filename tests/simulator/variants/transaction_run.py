@@ -20,13 +20,7 @@ from tests.simulator.transactions.workload import TransactionWorkload
 from zkv.core import operations
 from zkv.core.settings import ClusterSettings
 
-OPS: Final = (
-    operations.RANGE,
-    *sorted(operations.PACKED - {operations.REPLACE}),
-    operations.AWAIT,
-    operations.KIND,
-    operations.HOLD,
-)
+OPS: Final = (operations.RANGE, *sorted(operations.PACKED - {operations.REPLACE}), operations.AWAIT, operations.KIND)
 LIMITED_SHARE: Final = 0.3
 """The fraction of runs without disks that have a memory limit."""
 LIMITS_BYTES: Final = (2000, 3000, 5000)
@@ -136,7 +130,7 @@ class WatchedPart(Part):
 
     needs = ("transactions",)
     companions = TransactionPart.companions
-    required_counters = watched_reads.COUNTERS
+    required_counters = (*watched_reads.COUNTERS, op_counter(operations.HOLD))
 
     def prepare(self) -> None:
         self.run.parts_of(TransactionPart)[0].workload.favour_watched_reads()
