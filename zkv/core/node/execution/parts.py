@@ -105,6 +105,8 @@ class Parts(Draft):
             self._record(step_op, result)
             if len(staging.rows) >= most_rows or staging.work_bytes >= PART_WORK_BYTES:
                 break
+            if self._exceeds_share():  # the results of a few short operations can have any size
+                break
         self.size = self._bytes + staging.copied_bytes + ROW_BYTES * (len(staging.rows) + self.count)
         if self._exceeds_share():
             raise Failed(wire.TOO_LARGE, [self.count - 1, None])
