@@ -334,10 +334,6 @@ class AsyncPipeline(PipelineOperations):
             return []
         return cast("list[Any]", await self._client._run(self._take_plan()))
 
-    async def _undo_pops(self) -> None:
-        """Put back the items that the last execution has popped, because the caller cannot pass them on."""
-        await self._client._run(_put_back([undo for undos in self._undos.values() for undo in undos]))
-
     async def __aenter__(self) -> Self:
         return self
 

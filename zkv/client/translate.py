@@ -20,6 +20,7 @@ from zkv.core.client.calls import (
     OTHER_CLUSTER,
     OUT_OF_DESCRIPTORS,
     REFUSED,
+    TOO_LARGE,
     UNAVAILABLE,
     UNREACHABLE,
     UNSUPPORTED,
@@ -80,6 +81,8 @@ def error_of(failure: Failure, manager: str) -> ZkvError:
         kind = Unsupported
     elif failure.kind == REFUSED:
         kind = UsageError
+    elif failure.kind == TOO_LARGE:
+        kind = TooLarge
     return kind(failure.text, outcome_unknown=unknown, **where)  # type: ignore[arg-type]
 
 

@@ -105,6 +105,8 @@ STALL_S: Final = 1.0
 """When a held command has taken this long, the gateway reads on behind it too, and stops at `REQUEST_BYTES`."""
 UNREAD_BYTES: Final = 128 * MIB
 """Replies that a client has not read. Beyond it, the connection is closed."""
+REPLY_BYTES: Final = 128 * MIB
+"""What one command, EXEC or script may fetch from the nodes, and the size of its reply."""
 ELEMENT_OVERHEAD_BYTES: Final = 8
 """What an element of a reply counts against that, besides its bytes, before it is encoded."""
 RUN_COMMANDS: Final = 512
@@ -127,6 +129,8 @@ SCRIPT_BYTES: Final = 512 * KIB
 """The source of a script."""
 SCRIPT_MESSAGE_BYTES: Final = 36 * MIB
 """The reply of a script, and each command that it calls."""
+SCRIPT_CALL_BYTES: Final = SCRIPT_MEMORY_BYTES // 3
+"""The reply to such a command. The process of the script needs three copies of it."""
 SCRIPT_REPLY_DEPTH: Final = 100
 SCRIPT_LOG_LINES: Final = 100
 SCRIPT_LOG_BYTES: Final = 1 * KIB

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.gateway import OK, RawClient, Typed, error_of, gateway_in_thread, packed
+from tests.support.gateway import OK, Typed, error_of, gateway_in_thread
 from zkv.gateway import limits, session
 
 NIL = Typed("$", b"-1")
@@ -99,15 +99,3 @@ def test_run_is_counted_like_single_gets(gateway, ask, kv, runs):
     assert only.commands == 8
     assert only.traffic.commands["get"].calls == 7
     assert (only.traffic.lookups, only.traffic.hits, only.traffic.errors) == (5, 3, 2)
-
-
-def test_run_with_too_large_replies_closes_only_its_connection(gateway, ask, runs, monkeypatch):
-    assert ask("set", "large", "v" * 10_000) == OK
-    monkeypatch.setattr(limits, "UNREAD_BYTES", 100_000)
-    with RawClient(gateway.port) as greedy:
-        greedy.socket.sendall(packed("GET", "large") * 20)
-        with pytest.raises((EOFError, ConnectionResetError)):
-            greedy.read()
-    assert runs == [20]
-    assert gateway.sessions()[0].traffic.commands["get"].calls == 0, "the replies must not be built"
-    assert ask("strlen", "large") == 10_000

@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import socket
-import tracemalloc
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -168,68 +167,8 @@ def test_command_on_too_many_keys_is_refused_before_it_reads_them(ask, command, 
     assert "this one has 11" in error_of(ask(command, *range(11)))
 
 
-@pytest.mark.parametrize(
-    "requests",
-    [
-        [["mget", *["a"] * 1000]],
-        [["get", "a"]] * 500,
-        [["multi"], *[["get", "a"]] * 1000, ["exec"]],
-        [["multi"], ["append", "b", "x"], *[["getrange", "a", 1, -1]] * 1000, ["exec"]],
-        [["multi"], *[["command"]] * 1000, ["exec"]],
-    ],
-    ids=["mget", "pipeline", "batch", "transaction", "command"],
-)
-def test_replies_beyond_the_limit_are_never_built(ask, connect, monkeypatch, requests):
-    monkeypatch.setattr(limits, "UNREAD_BYTES", MIB)
-    ask("set", "a", "x" * 100 * KIB)
-    client, _ = connect()
-    tracemalloc.start()
-    try:
-        client.socket.sendall(b"".join(packed(*request) for request in requests))
-        assert sum(1 for _ in replies_until_end(client)) < len(requests)
-        assert tracemalloc.get_traced_memory()[1] < 20 * MIB
-    finally:
-        tracemalloc.stop()
-
-
-@pytest.mark.parametrize("orders_by_key", [False, True])
-def test_pipeline_whose_replies_exceed_the_limit_puts_its_popped_items_back(gateway, ask, monkeypatch, orders_by_key):
-    monkeypatch.setattr(limits, "TURN_S", 600.0)  # the pops are executed together
-    gateway.orders_by_key, values = orders_by_key, [b"%d" % number * 1000 for number in range(5)]
-    ask("rpush", "a", *values)
-    with monkeypatch.context() as patch, RawClient(gateway.port) as client:
-        patch.setattr(limits, "UNREAD_BYTES", 2500)
-        client.socket.sendall(packed("lpop", "a") * 3 + packed("rpop", "a") + packed("lpop", "missing"))
-        assert replies_until_end(client) == []
-    assert (ask("lrange", "a", 0, -1), ask("exists", "missing")) == (values, 0)
-
-
-@pytest.mark.parametrize("orders_by_key", [False, True])
-def test_pop_that_is_put_back_does_not_undo_a_later_write(gateway, ask, monkeypatch, orders_by_key):
-    monkeypatch.setattr(limits, "TURN_S", 600.0)
-    gateway.orders_by_key = orders_by_key
-    ask("rpush", "a", *["x" * 1000] * 3), ask("rpush", "deleted", 1, 2)
-    with monkeypatch.context() as patch, RawClient(gateway.port) as client:
-        patch.setattr(limits, "UNREAD_BYTES", 2500)
-        client.socket.sendall(packed("lpop", "deleted") + packed("del", "deleted") + packed("lpop", "a") * 3)
-        replies_until_end(client)
-    assert (ask("llen", "a"), ask("exists", "deleted")) == (3, 0)
-
-
-@pytest.mark.parametrize(("item", "after"), [("text", [1, 0, 0]), ({}, [0, 3, 1])], ids=["batch", "transaction"])
-def test_exec_whose_replies_exceed_the_limit_is_applied_whole_or_not_at_all(ask, connect, kv, monkeypatch, item, after):
-    kv.deque("python").append(item)
-    ask("rpush", "a", *["x" * 1000] * 3)
-    monkeypatch.setattr(limits, "UNREAD_BYTES", 2500)
-    client, _ = connect()
-    client.pipeline([["multi"], ["incr", "n"], *[["lpop", "a"]] * 3, ["lpop", "python"]])
-    client.send("exec")
-    assert replies_until_end(client) == []
-    assert ask.pipeline([["exists", "n"], ["llen", "a"], ["llen", "python"]]) == after
-
-
 def test_reply_with_two_forms_counts_once_and_each_exec_has_its_own_budget(ask, monkeypatch):
-    monkeypatch.setattr(limits, "UNREAD_BYTES", 15_000)
+    monkeypatch.setattr(limits, "REPLY_BYTES", 15_000)
     entry = [ask("xadd", "a", "*", "f", bytes(10_000)), [b"f", bytes(10_000)]]
     for _ in range(2):
         assert ask.pipeline([["multi"], ["xread", "streams", "a", 0], ["exec"]])[-1] == [[[b"a", [entry]]]]

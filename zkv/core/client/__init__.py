@@ -6,6 +6,7 @@ intake              checks the frames that arrive, and follows the shard map
 replies             completes or retries the operations of a reply
 state               the state that the parts share
 calls               calls of the API, their batches and attempts, results and failures
+allowance           limits the size of the results that several calls fetch together
 batches             queues small operations and splits large calls, to form batches
 routing             assigns operations to nodes and batches, and releases the results of finished batches
 replica_selection   chooses the replica for a read, and budgets hedged reads

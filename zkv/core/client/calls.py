@@ -16,6 +16,7 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from zkv.core import operations
+from zkv.core.client.allowance import Allowance
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 
@@ -50,6 +51,8 @@ UNSUPPORTED: Final = "unsupported"
 """The releases of the cluster and of this client are too far apart."""
 OUT_OF_DESCRIPTORS: Final = "helpless"
 """This process cannot open any more connections."""
+TOO_LARGE: Final = "too large"
+"""The results have exceeded the `Allowance` of the call."""
 GONE: Final = "gone"
 """The whole cluster is gone; another cluster may have replaced it."""
 OTHER_CLUSTER: Final = "other cluster"
@@ -78,6 +81,7 @@ class Call:
     __slots__ = (
         "_columns",
         "ack",
+        "allowance",
         "batches",
         "cluster",
         "count",
@@ -123,6 +127,8 @@ class Call:
         """The shards of operations that read whole shards, or None if the keys determine the shards."""
         self.cluster = cluster
         """The id of the only cluster that may get the call, or 0 for any."""
+        self.allowance: Allowance | None = None
+        """Limits the size of its results, if it has one of `LIMITED_OPS` and no operation that commits a write."""
         self.known_map: ShardMap | None = None
         """For a shared wait that has not started: the map of its client's connection for calls."""
         self.started_ms = started_ms

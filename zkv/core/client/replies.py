@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 from zkv.core import operations
 from zkv.core.client import failure_outcome
-from zkv.core.client.calls import TIMED_OUT, BatchAttempt
+from zkv.core.client.allowance import UNCOUNTED_BYTES
+from zkv.core.client.calls import TIMED_OUT, TOO_LARGE, BatchAttempt, Call, Failure
 from zkv.core.client.liveness import Liveness
 from zkv.core.client.routing import Releases, Router
 from zkv.core.client.sending import Sender
@@ -24,6 +25,20 @@ RESULT_LOST: Final = {
     wire.OVERTAKEN: "the result is lost: an earlier attempt already executed the operation",
 }
 """Statuses after which no retry can determine the result, with their error messages."""
+
+
+def _charge(attempt: BatchAttempt, results: Sequence[Any]) -> Collection[Call]:
+    """Count the results in a reply against the allowances of their calls, and return the calls that have one."""
+    batch = attempt.batch
+    if batch.done or (batch.call is not None and batch.call.allowance is None):
+        return ()
+    limited: dict[Call, None] = {}
+    for index, result in zip(attempt.indices, results, strict=False):
+        call = batch.owner(index)
+        if call.allowance is not None:
+            call.allowance.charge(result)
+            limited[call] = None
+    return limited
 
 
 @dataclass
@@ -56,6 +71,7 @@ class ReplyHandler:
         if attempt.op in operations.CACHED_READS and values is not None:
             keys = [attempt.batch.keys[index] for index in attempt.indices]
             values = state.cache.absorb(attempt.op, request, attempt.sent_ms, header.sender, keys, versions, values)
+        limited = _charge(attempt, values) if len(frame) > UNCOUNTED_BYTES and values is not None else ()
         was_timed_out = request in link.late
         link.remove_attempt(request)
         if attempt.large:
@@ -86,8 +102,16 @@ class ReplyHandler:
             self._merge(attempt, header.sender, statuses or bytes(len(versions)), versions, values)
         if batch.done:
             self.router.close(batch)
+        for call in limited:
+            self._stop_if_exceeded(call)
         if header.map_version > self.state.map.version:
             self.liveness.pull_map(source)
+
+    def _stop_if_exceeded(self, call: Call) -> None:
+        """Fail the rest of a call that has fetched more than its allowance."""
+        allowance = call.allowance
+        if allowance is not None and allowance.is_exceeded and not call.done:
+            self.unanswered.fail(call, lambda shard, _, unknown: Failure(TOO_LARGE, allowance.refusal, unknown, shard))
 
     def _merge(
         self, attempt: BatchAttempt, sender: int, statuses: bytes, versions: Sequence[int], values: Sequence[Any] | None

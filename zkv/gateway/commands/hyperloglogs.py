@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from zkv import AsyncTransaction
+from zkv.gateway.execution.budget import limited_reads
 from zkv.gateway.execution.plans import Action, KeyCommand, Plan, TransactionCommand
 from zkv.gateway.formats.data import all_stored, bulk, stored
 from zkv.gateway.formats.hyperloglog import Sketch, count_of, ranks_of, with_ranks
@@ -65,7 +66,9 @@ def pfcount(session: Session, key: bytes, *keys: bytes) -> Plan:
         )
 
     async def run() -> Reply:
-        return (await _union(await session.database.client.mget(names, atomic=True))).count()
+        with limited_reads():
+            values = await session.database.client.mget(names, atomic=True)
+        return (await _union(values)).count()
 
     async def run_inside(tx: AsyncTransaction) -> Reply:
         return (await _union(await tx.mget(names))).count()

@@ -18,6 +18,7 @@ from zkv.core.protocol.wire import SCAN_COUNT, SCAN_KEYS
 from zkv.errors import AccessDenied, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.commands.keys import TYPE_NAMES
+from zkv.gateway.execution.budget import limited_reads
 from zkv.gateway.execution.cursors import CURSORS, PageReader, Position, Rows, digest
 from zkv.gateway.execution.plans import Action, Plan, TransactionCommand, repeatable
 from zkv.gateway.failures import SYNTAX
@@ -303,7 +304,8 @@ def _scan_elements(session: Session, read: _Reader, key: Name, cursor: int, word
         after, is_found = await find()
         if not is_found:
             return [b"%d" % cursor, []]
-        rows, has_more = await _read_rows(partial(read, kv, key), after)
+        with limited_reads():
+            rows, has_more = await _read_rows(partial(read, kv, key), after)
         if not rows:
             return [b"0", []]
         pattern = _options(words, has_type=False).pattern

@@ -13,6 +13,7 @@ from zkv.client import for_gateway
 from zkv.errors import UsageError, WrongType
 from zkv.gateway import limits, table
 from zkv.gateway.accounts import Account
+from zkv.gateway.execution.budget import ReplyBudget
 from zkv.gateway.execution.database import execute_inside, keys_of
 from zkv.gateway.execution.plans import Action, KeyCommand, KeyCommands, Plan, TransactionCommand, repeatable
 from zkv.gateway.failures import quoted
@@ -189,7 +190,8 @@ class _Run:
             plan = error
         name = words[0].lower()
         if kind == b"call":
-            return to_lua(await self._execute(name, plan), number)
+            reply = await self._execute(name, plan)
+            return to_lua(ReplyBudget(limits.SCRIPT_CALL_BYTES).charge(reply), number)
         is_buffered = name in _BUFFERED and self._buffer(plan)
         if not is_buffered:
             check_ignored(await self._execute(name, plan))

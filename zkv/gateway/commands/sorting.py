@@ -18,6 +18,7 @@ from zkv.errors import UsageError, WrongType
 from zkv.gateway import limits
 from zkv.gateway.commands.copies import opened, stored_in
 from zkv.gateway.commands.names import by_text
+from zkv.gateway.execution.budget import ReplyBudget
 from zkv.gateway.execution.database import Database
 from zkv.gateway.execution.plans import Plan, TransactionCommand
 from zkv.gateway.failures import SYNTAX, WRONG_TYPE, unreadable
@@ -176,6 +177,7 @@ async def _look_up(tx: AsyncTransaction, pattern: bytes, items: Sequence[bytes])
             return None
         return key
 
+    ReplyBudget().spend(len(pattern) * len(items))  # each key has a copy of the pattern
     keys = await _converted(key_of, items)
     distinct = [key for key in dict.fromkeys(keys) if key is not None]
     if name:
@@ -233,7 +235,9 @@ def _plan(key: Name, options: _Options) -> TransactionCommand:
         if not (options.gets and items):
             return items
         columns = {pattern: await _look_up(tx, pattern, items) for pattern in dict.fromkeys(options.gets)}
-        return list(chain.from_iterable(zip(*map(columns.__getitem__, options.gets), strict=True)))
+        values = list(chain.from_iterable(zip(*map(columns.__getitem__, options.gets), strict=True)))
+        ReplyBudget().charge(values)  # it may have one value many times, which STORE or the encoding would copy
+        return values
 
     async def run_alone(database: Database) -> Reply:
         is_long = False

@@ -209,7 +209,7 @@ async def _commit(session: Session, queued: Queued, observed: WatchedKeys) -> Re
                     replies[at] = reply_to(refusal)
     for at, reply in enumerate(replies):
         if type(reply) is Action:
-            replies[at] = budget.charge(await session.execute(reply))
+            replies[at] = budget.charge(await session.execute(reply), has_written=True)
     session.traffic.count(queued.requests, replies)
     return replies
 

@@ -1,32 +1,64 @@
-"""Bound the replies that are built at once. A short EXEC or pipeline can ask for one large value many times."""
+"""Limit replies while they are built. A short command, EXEC or script can ask for any amount of data.
+
+`limits.REPLY_BYTES` bounds two things. `limited_reads` stops a command that fetches too much from the nodes, and a
+`ReplyBudget` stops one that repeats what it has fetched. Both raise TooLarge before a transaction commits. A pipeline
+is not limited as a whole: if its commands are too much together, they are executed one by one.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+
+from zkv.client.for_gateway import ALLOWANCE, Allowance
+from zkv.errors import TooLarge
 from zkv.gateway import limits
 from zkv.gateway.resp.replies import ByProtocol, Reply
 
 
-class RepliesTooLarge(Exception):
-    """The replies would exceed what a connection may leave unread, so it must be closed."""
+def _refusal(limit_bytes: int) -> str:
+    return f"the zkv gateway cannot read or return more than {limit_bytes:,} bytes at once: ask for fewer keys or items"
+
+
+@contextmanager
+def limited_reads() -> Iterator[Allowance]:
+    """Limit what the current task, and the tasks that it starts, fetch within the block."""
+    allowance = Allowance(limits.REPLY_BYTES, _refusal(limits.REPLY_BYTES))
+    token = ALLOWANCE.set(allowance)
+    try:
+        yield allowance
+    finally:
+        allowance.lift()
+        ALLOWANCE.reset(token)
 
 
 class ReplyBudget:
-    """Counts the memory of the replies to one EXEC, or to one run of a pipeline."""
+    """Counts the size of replies that are held in memory together."""
 
-    def __init__(self) -> None:
-        self._left = limits.UNREAD_BYTES
-
-    @property
-    def spent(self) -> int:
+    def __init__(self, limit_bytes: int | None = None) -> None:
+        self._limit_bytes = limits.REPLY_BYTES if limit_bytes is None else limit_bytes
+        self.spent = 0
         """The size of the replies so far."""
-        return limits.UNREAD_BYTES - self._left
 
-    def charge(self, reply: Reply) -> Reply:
-        """Count a reply and return it. Raises RepliesTooLarge."""
-        self._left -= len(reply) if type(reply) is bytes else _size_of(reply)
-        if self._left < 0:
-            raise RepliesTooLarge
+    def charge(self, reply: Reply, *, has_written: bool = False) -> Reply:
+        """Count a reply and return it. Raises TooLarge, whose outcome is unknown if the command `has_written`."""
+        self.spend(len(reply) if type(reply) is bytes else _size_of(reply), has_written=has_written)
         return reply
+
+    def spend(self, size: int, *, has_written: bool = False) -> None:
+        """Do what `charge` does, for so many bytes that are about to be built."""
+        if self.spent + size > self._limit_bytes:
+            raise TooLarge(_refusal(self._limit_bytes), outcome_unknown=has_written)
+        self.spent += size
+
+
+def first_replies(replies: Iterable[Reply]) -> list[Reply]:
+    """Return as many of the replies to a pipeline's reads as fit into the budget. The rest are never built."""
+    budget = ReplyBudget()
+    fitting: list[Reply] = []
+    with suppress(TooLarge):
+        fitting.extend(map(budget.charge, replies))  # this keeps the items that precede an exception
+    return fitting
 
 
 def _size_of(reply: Reply) -> int:

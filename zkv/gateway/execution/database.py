@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from functools import partial
 from itertools import islice
 from math import inf
 from typing import Any, Final
@@ -29,7 +31,8 @@ from zkv.core.limits import TRANSACTION_KEYS
 from zkv.errors import ConditionFailed, TimedOut, TooLarge, UsageError, WrongType, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.execution.admission import Admission
-from zkv.gateway.execution.budget import RepliesTooLarge, ReplyBudget
+from zkv.gateway.execution.budget import ReplyBudget, first_replies, limited_reads
+from zkv.gateway.execution.lock_attempts import LockAttempts
 from zkv.gateway.execution.pacing import collect, in_portions
 from zkv.gateway.execution.plans import Action, Body, DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.execution.watch_retries import WatchRetries
@@ -125,14 +128,14 @@ async def _wrong_type(plan: Plan, kv: AsyncClient | AsyncTransaction) -> Command
     return CommandError(WRONG_TYPE)
 
 
-async def _replies(calls: Sequence[KeyCommand], results: Sequence[Any], pipeline: AsyncPipeline | None) -> list[Reply]:
-    """Return the replies to executed calls. If they are too large to be sent, undo the pops of `pipeline`."""
-    try:
-        return await collect(map(ReplyBudget().charge, map(_converted, calls, results)))
-    except RepliesTooLarge:
-        if pipeline is not None:
-            await for_gateway.undo_pops(pipeline)
-        raise
+async def _replies(calls: Sequence[KeyCommand], results: Sequence[Any], *, is_pipeline: bool = False) -> list[Reply]:
+    """Return the replies to executed calls. If they only read, raise TooLarge, or return the first of a pipeline."""
+    replies = map(_converted, calls, results)
+    if any(call.writes for call in calls):  # each has fetched its own result, and has taken effect
+        return await collect(replies)
+    if is_pipeline:
+        return first_replies(replies)
+    return await collect(map(ReplyBudget().charge, replies))
 
 
 async def execute_inside(plan: Plan, tx: AsyncTransaction) -> Reply:
@@ -159,21 +162,33 @@ async def _execute_all(plans: Sequence[Plan], tx: AsyncTransaction) -> list[Repl
         return [budget.charge(await execute_inside(plan, tx)) for plan in plans]
     replies: list[Reply] = [None] * len(plans)
 
+    failures: list[Exception] = []
+    tasks: list[asyncio.Task[None]] = []
+
     async def execute(at: int) -> None:
-        replies[at] = budget.charge(await execute_inside(plans[at], tx))
+        try:
+            replies[at] = budget.charge(await execute_inside(plans[at], tx))
+        except Exception as error:  # noqa: BLE001 - it is raised below
+            failures.append(error)
+            for task in tasks:  # at once, or each would build a large value in this iteration of the loop
+                task.cancel()
 
     async for portion in in_portions(range(len(plans))):
         for first, *others in _rounds(plans, portion):
             tasks = [asyncio.create_task(execute(at)) for at in others]
             try:
                 await execute(first)
-                for task in tasks:
-                    await task
+                if tasks:
+                    await asyncio.wait(tasks)
             except BaseException:
                 for task in tasks:
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
                 raise
+            if failures:
+                raise failures[0]
+            for task in tasks:
+                task.result()  # raises if it was cancelled for another reason
     return replies
 
 
@@ -204,6 +219,7 @@ class Database:
     def __init__(self, client: AsyncClient) -> None:
         self.client = client
         self._admission = Admission(self._any_silent)
+        self._lock_attempts = LockAttempts()
         self.watch_retries = WatchRetries()
         self.stalled_s = -inf
         """When `check_stall` has last found a stall."""
@@ -236,6 +252,8 @@ class Database:
         A call on one key is first tried as one request. If that is rejected without effect, it runs as a transaction,
         or as the plan's `alone`, which may take several steps.
         """
+        if type(plan) is KeyCommand and plan.takes_lock:
+            return await self._lock_attempts.run(plan.key, partial(self.execute, replace(plan, takes_lock=False)))
         until_s = now_s() + limits.DEADLINE_S
         try:
             if type(plan) is not KeyCommand:
@@ -259,13 +277,13 @@ class Database:
                     raise
                 if plan.body is None and isinstance(error, WrongType):  # a transaction would only repeat the same call
                     return await _wrong_type(plan, self.client)
-                too_large = error if fits_one_request and isinstance(error, TooLarge) else None
+                too_large = error if plan.writes and fits_one_request and isinstance(error, TooLarge) else None
             if plan.alone is not None:
                 return await plan.alone(self)
             try:
                 return await self.transact([plan.key], lambda tx: execute_inside(plan, tx), until_s)
             except TooLarge as error:
-                # If it fitted into one request, the limit that it met there is the cause.
+                # If a write fitted into one request, the limit that it met there is the cause.
                 if too_large and not error.outcome_unknown:
                     return reply_to(too_large)
                 return reply_to(error)
@@ -333,7 +351,10 @@ class Database:
             return replies_to_failed_run(error, len(calls), started_s)
 
     async def execute_by_key(self, calls: Sequence[KeyCommand]) -> list[Reply]:
-        """Execute calls in their order for each key. Only the last on a key may be one that is ever run again."""
+        """Execute calls in their order for each key. Only the last on a key may be one that is ever run again.
+
+        Return the replies to the first calls. The others have changed nothing, and must be executed one by one.
+        """
         pipeline = self.client.pipeline(return_exceptions=True)
         are_gets = all(call.is_get for call in calls)
         try:
@@ -341,16 +362,19 @@ class Database:
                 for call in calls:
                     call.send(pipeline)
         except ZkvError:  # one is too large for a pipeline
-            return [await self.execute(call) for call in calls]
+            return []
         try:
-            if are_gets:
-                results = await self.get_all([call.key for call in calls], return_exceptions=True)
-            else:
-                results = await pipeline.execute()
+            with limited_reads() as allowance:
+                if are_gets:
+                    results = await self.get_all([call.key for call in calls], return_exceptions=True)
+                else:
+                    results = await pipeline.execute()
+                if allowance.is_exceeded and not any(call.writes for call in calls):
+                    return []
         except ZkvError as error:
             return [reply_to(error)] * len(calls)
-        replies = await _replies(calls, results, pipeline)
-        for at, (call, result) in enumerate(zip(calls, results, strict=True)):
+        replies = await _replies(calls, results, is_pipeline=True)
+        for at, (call, result) in enumerate(zip(calls[: len(replies)], results, strict=False)):
             if isinstance(result, ZkvError) and _is_rejection(result):
                 if not is_final(call):  # a transaction may succeed where the call was rejected
                     replies[at] = await self.execute(call)
@@ -382,7 +406,8 @@ class Database:
             # A script waits for more than `tx`. A held command may wait long for its turn and its commit, but not here.
             run_until_s = now_s() + limits.DEADLINE_S if HELD_TIMEOUT_S.get() else until_s
             async with _until(run_until_s, tx, "its transaction did not finish in time", self.check_stall):
-                return await body(tx)
+                with limited_reads():
+                    return await body(tx)
 
         return await for_gateway.transact_on(self.client, valid, run, _timeout_s(until_s), watched)
 
@@ -397,7 +422,7 @@ class Database:
             if _is_rejection(error):
                 return None
             raise
-        return await _replies([call], [result], None)
+        return await _replies([call], [result])
 
     async def _try_batch(
         self, calls: Sequence[KeyCommand], watched: WatchedKeys, until_s: float | None
@@ -410,18 +435,18 @@ class Database:
         timeout_s = None if until_s is None else _timeout_s(until_s)
         pipeline = for_gateway.atomic_pipeline(self.client, watched, timeout_s, waits=not is_pipeline)
         try:
-            if not watched and all(call.is_get for call in calls):  # plain reads need no locks
-                timeout_s = BRIEF_PREPARE_S if is_pipeline else timeout_s
-                keys = [call.key for call in calls]
-                results = await self.get_all(keys, atomic=True, timeout_s=timeout_s) if keys else []
-            else:
-                results = await self._send_batch(pipeline, calls)
+            with limited_reads():
+                if not watched and all(call.is_get for call in calls):  # plain reads need no locks
+                    timeout_s = BRIEF_PREPARE_S if is_pipeline else timeout_s
+                    keys = [call.key for call in calls]
+                    results = await self.get_all(keys, atomic=True, timeout_s=timeout_s) if keys else []
+                else:
+                    results = await self._send_batch(pipeline, calls)
         except ZkvError as error:
             if _is_rejection(error):
                 return None
             raise
-        undoable = pipeline if is_pipeline else None  # an EXEC stays applied as a whole
-        return await _replies(calls, results, undoable)
+        return await _replies(calls, results, is_pipeline=is_pipeline)
 
     async def _send_batch(self, pipeline: AsyncPipeline, calls: Sequence[KeyCommand]) -> list[Any]:
         await collect(call.send(pipeline) for call in calls)  # only adds them to the pipeline
@@ -465,11 +490,16 @@ def _timeout_s(until_s: float) -> float:
 def _all_combined(plans: Sequence[Plan], replies: list[Reply]) -> list[Reply]:
     """Return the replies to plans, given those to their calls."""
     rest = iter(replies)
-    return [_combined(plan, rest) for plan in plans]
+    budget = ReplyBudget()
+    return [_combined(plan, rest, budget) for plan in plans]
 
 
-def _combined(plan: Plan, replies: Iterator[Reply]) -> Reply:
+def _combined(plan: Plan, replies: Iterator[Reply], budget: ReplyBudget) -> Reply:
     """Return the reply to a plan, and consume those to its calls."""
     if type(plan) is KeyCommands:
-        return plan.combine(list(islice(replies, len(plan.calls))))
+        reply = plan.combine(list(islice(replies, len(plan.calls))))
+        try:
+            return budget.charge(reply, has_written=any(call.writes for call in plan.calls))  # it may repeat a value
+        except TooLarge as error:  # the batch has committed, so the other commands keep their replies
+            return reply_to(error)
     return next(replies) if type(plan) is KeyCommand else plan

@@ -11,7 +11,7 @@ from typing import Any
 
 from zkv.client.for_gateway import BRIEF_PREPARE_S
 from zkv.errors import ZkvError
-from zkv.gateway.execution.budget import ReplyBudget
+from zkv.gateway.execution.budget import first_replies, limited_reads
 from zkv.gateway.execution.database import Database, replies_to_failed_run
 from zkv.gateway.failures import reply_to
 from zkv.gateway.formats.data import all_stored, bulk
@@ -20,19 +20,22 @@ from zkv.runtime.clock import now_s
 
 
 async def execute_gets(database: Database, keys: Sequence[bytes], *, by_key: bool) -> list[Reply]:
-    """Return the replies to the first GETs. The others must be executed one by one. Raises RepliesTooLarge."""
+    """Return the replies to the first GETs. The others must be executed one by one."""
     names = all_stored(keys)
     started_s = now_s()
     try:
-        if by_key:
-            values = await database.get_all(names, return_exceptions=True)
-        else:
-            values = await database.get_all(names, atomic=True, timeout_s=BRIEF_PREPARE_S)
+        with limited_reads() as allowance:
+            if by_key:
+                values = await database.get_all(names, return_exceptions=True)
+            else:
+                values = await database.get_all(names, atomic=True, timeout_s=BRIEF_PREPARE_S)
+            if allowance.is_exceeded:
+                return []
     except ZkvError as error:
         if by_key:
             return [reply_to(error)] * len(keys)
         return replies_to_failed_run(error, len(keys), started_s)
-    return list(map(ReplyBudget().charge, map(_reply_for, values)))
+    return first_replies(map(_reply_for, values))
 
 
 def _reply_for(value: Any) -> Reply:

@@ -43,6 +43,8 @@ class KeyCommand:
     alone: Alone | None = None
     explain: Callable[[Any], Awaitable[object]] | None = None
     """Is given the client or the transaction after WRONGTYPE. It only reads, and may raise a more precise error."""
+    takes_lock: bool = False
+    """Whether it creates a key with a time to live unless that exists, which is how clients take a lock."""
 
 
 @final

@@ -14,7 +14,6 @@ from typing import Final, cast
 from zkv.gateway import limits
 from zkv.gateway.accounts import Account
 from zkv.gateway.execution.admission import HAS_LEFT
-from zkv.gateway.execution.budget import RepliesTooLarge
 from zkv.gateway.execution.pacing import allow_extra_time
 from zkv.gateway.failures import NO_AUTH
 from zkv.gateway.network.capacity import TOO_MANY_CLIENTS, Connections
@@ -368,8 +367,6 @@ class Connection(asyncio.Protocol):
                 self._flush()
             if self._problem is not None:
                 self.send(CommandError(f"ERR Protocol error: {self._problem}"))
-        except RepliesTooLarge:
-            self.abort()
         except Exception:  # noqa: BLE001 - other connections continue
             _LOG.exception("a command has failed unexpectedly, so its connection is closed")
         finally:

@@ -184,7 +184,7 @@ class _GroupRead:
         for at in places:
             if self._after(at) == _NEW and budget.spent >= limits.POPPED_BYTES // 2:
                 continue
-            reply = budget.charge(await database.execute(self._call(at)))
+            reply = budget.charge(await database.execute(self._call(at)), has_written=True)
             if type(reply) is CommandError:
                 if str(reply).startswith("UNKNOWN") or _joined(replies) is NULL_ARRAY:
                     return reply

@@ -69,7 +69,7 @@ def pending_rows(
     low, last = bounds
     while result := (yield from verbs.call("consumer.pending", group, consumer, low, last, count, min_idle_ms)):
         page, low = result
-        rows += verbs.budget.charge([[shown_id(entry_id), *rest] for entry_id, *rest in page])
+        rows += verbs.counted([[shown_id(entry_id), *rest] for entry_id, *rest in page])
         count -= len(page)
         if low is None:
             return rows
@@ -153,7 +153,7 @@ def _with_valued_option(options: _ClaimOptions, word: bytes, value: bytes | None
 
 
 def _claimed(verbs: Verbs, ids: Sequence[bytes], values: Sequence[Any], *, wants_ids: bool) -> list[Reply]:
-    return verbs.budget.charge(list(map(shown_id, ids))) if wants_ids else verbs.entries(ids, values)
+    return verbs.counted(list(map(shown_id, ids))) if wants_ids else verbs.entries(ids, values)
 
 
 @command("xclaim", "write")

@@ -40,11 +40,15 @@ class Verbs(VerbCaller):
         """Whether each call takes effect by itself."""
 
     def entries(self, ids: Sequence[bytes], values: Sequence[Any]) -> list[Reply]:
-        """Return a page of entries as a reply shows them. Raises RepliesTooLarge if the pages add up to too much."""
+        """Return a page of entries as a reply shows them. Raises TooLarge if the pages add up to too much."""
         decode = self.decode
         shown = [[shown_id(entry), delivered_fields(value, decode)] for entry, value in zip(ids, values, strict=True)]
-        self.budget.charge(shown)
-        return shown
+        return self.counted(shown)
+
+    def counted(self, page: list[Reply]) -> list[Reply]:
+        """Return a part of the reply. Raises TooLarge if the parts add up to too much."""
+        self.budget.charge(page, has_written=self.takes_steps and self._has_written)
+        return page
 
     def end(self) -> Procedure[StreamPage]:
         """Return the state of the stream, as a page without entries."""
