@@ -79,7 +79,7 @@ class ReplyChecker:
         places = range(len(of)) if indices is None else indices
         if batch:
             self._commits.attempts[client, batch].add(attempt)
-        shows = op not in operations.SHARD_READS
+        shows = op not in operations.SHARD_READS and op != operations.HOLD  # the result of a HOLD is only a delay
         # If a request arrives twice, the reply may belong to the first copy. That of a write may even have come on the
         # client's other connection, because its result is stored.
         earlier = self._requests.get((route, number, attempt))
@@ -87,7 +87,7 @@ class ReplyChecker:
         if batch:
             arrival = self._arrivals.setdefault((core.boot, client, number, attempt), arrival)
         # A watch promises only committed events, and the reply to a SURVEY names the shards that it serves.
-        leased = () if op in (operations.GET_STALE, operations.SURVEY, *operations.LONG_POLLS) else of
+        leased = () if op in (operations.GET_STALE, operations.SURVEY, operations.HOLD, *operations.LONG_POLLS) else of
         newest = list(map(self._commits.newest_version, leased, keys)) if shows and not batch else ()
         newest = () if op == operations.RANGE else newest  # its key is only a bound
         self._requests[route, number, attempt] = SeenRequest(
