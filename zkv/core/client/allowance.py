@@ -13,8 +13,6 @@ LIMITED_OPS: Final = frozenset(
     op for op, operation in operations.TABLE.items() if operation.kind in ("key", "collection") and not operation.writes
 ) | {operations.ATOMIC, operations.PREPARE}
 """The operations that an allowance may fail. Of these, only an ATOMIC on a single shard can commit a write."""
-UNCOUNTED_BYTES: Final = 4096
-"""A shorter reply to a call with several operations is not counted, so that the usual calls lose no time."""
 
 
 class Allowance:

@@ -13,12 +13,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zkv.core import operations
-from zkv.core.client.allowance import Allowance
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
+
+if TYPE_CHECKING:
+    from zkv.core.client.allowance import Allowance
 
 _DEADLINE_MS: Final = attrgetter("deadline_ms")
 

@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from zkv.core import operations
 from zkv.core.client import failure_outcome
-from zkv.core.client.allowance import UNCOUNTED_BYTES
 from zkv.core.client.calls import TIMED_OUT, TOO_LARGE, BatchAttempt, Call, Failure
 from zkv.core.client.liveness import Liveness
 from zkv.core.client.routing import Releases, Router
@@ -25,6 +24,8 @@ RESULT_LOST: Final = {
     wire.OVERTAKEN: "the result is lost: an earlier attempt already executed the operation",
 }
 """Statuses after which no retry can determine the result, with their error messages."""
+UNCOUNTED_BYTES: Final = 4096
+"""A shorter reply does not count against an `Allowance`, so that the usual calls lose no time."""
 
 
 def _charge(attempt: BatchAttempt, results: Sequence[Any]) -> Collection[Call]:
