@@ -40,6 +40,7 @@ class Node:
 def run(scenario, monkeypatch, max_wait_s=600.0):
     monkeypatch.setattr(lock_attempts, "MAX_WAIT_S", max_wait_s)
     monkeypatch.setattr(lock_attempts, "MAX_USE_S", 0.0)
+    monkeypatch.setattr(lock_attempts, "LATELY_S", 600.0)
     node = Node()
     asyncio.run(scenario(node))
     assert node.attempts._lines == {}
@@ -54,11 +55,11 @@ def test_refusals_double_the_attempts_that_run_at_a_time(monkeypatch):
     run(scenario, monkeypatch)
 
 
-def test_attempts_that_win_run_one_at_a_time_and_other_keys_do_not_wait(monkeypatch):
+def test_attempts_after_a_win_run_one_at_a_time_and_other_keys_do_not_wait(monkeypatch):
     async def scenario(node):
-        await node.start(3)
+        await node.start(4)
         await node.start(1, "other")
-        assert [await node.answer_all(OK) for _ in range(3)] == [2, 1, 1]
+        assert [await node.answer_all(reply) for reply in (OK, None, None, OK)] == [2, 1, 1, 1]
 
     run(scenario, monkeypatch)
 

@@ -1,9 +1,10 @@
 """Spread out the attempts of many clients to take one lock with `SET NX` and a time to live.
 
 Such a client sleeps for a fixed time after a refusal. If a crowd is refused together, it wakes together, only one of
-them wins, and the lock is then idle until the next round. The attempts on a key therefore wait in line. After one has
-won, the next waits for about as long as a brief use of the lock takes. Each refusal lets one more attempt run at a
-time, so a key that stays taken is soon served at full speed.
+them wins, and the lock is then idle until the next round. Its attempts also take the processor from the holder. The
+attempts on a key therefore wait in line. After one has won, the next waits for about as long as a brief use of the lock
+takes. If none has won lately, each refusal lets one more run at a time, so a key that stays taken is served at full
+speed.
 
 This concerns only progress: every attempt is executed, and one that has waited for too long goes ahead.
 """
@@ -14,13 +15,16 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from math import inf
 from typing import Final
 
 from zkv.gateway.formats.data import Name
 from zkv.gateway.resp.replies import OK, Reply
 from zkv.runtime.clock import now_s
 
-MAX_WAIT_S: Final = 0.5
+MAX_WAIT_S: Final = 1.0
+LATELY_S: Final = 0.25
+"""For so long after an attempt has won, the others run one at a time."""
 USE_ROUND_TRIPS: Final = 4
 MAX_USE_S: Final = 0.02
 """The time that a winner is given to use and release the lock, as a multiple of its attempt's duration, and at most."""
@@ -33,6 +37,7 @@ class _Line:
     running: int = 0
     width: int = 1
     """How many may run at a time."""
+    won_s: float = -inf
     waiting: deque[asyncio.Future[None]] = field(default_factory=deque)
     """The future of an attempt is cancelled if that has stopped waiting."""
 
@@ -57,7 +62,9 @@ class LockAttempts:
             reply = await attempt()
             return reply
         finally:
-            line.width = 1 if reply is OK else line.width + 1
+            if reply is OK:
+                line.won_s = now_s()
+            line.width = 1 if now_s() < line.won_s + LATELY_S else line.width + 1
             if reply is OK and line.waiting:
                 use_s = min(USE_ROUND_TRIPS * (now_s() - began_s), MAX_USE_S)
                 asyncio.get_running_loop().call_later(use_s, self._end_turn, key, line)
