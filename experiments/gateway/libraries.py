@@ -1,6 +1,6 @@
 """Compare how Redis libraries behave while a cluster is paused, and while Redis is paused.
 
-The gateway runs with `--hold always`. Each library has its default timeouts, and RQ has its own prefix for keys. One
+Each library has its default timeouts, and RQ has its own prefix for keys. One
 producer adds jobs at a steady rate, and the pause begins after a third of them. workers.py describes the counts.
 
 A library that is missing is skipped. These commands install all of them, and run the comparison:

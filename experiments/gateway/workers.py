@@ -89,7 +89,7 @@ class Server(NamedTuple):
 
 
 @contextmanager
-def gateway_server(children: Children, nodes: int, hold: str = "auto") -> Iterator[Server]:
+def gateway_server(children: Children, nodes: int, hold: str = "always") -> Iterator[Server]:
     """Yield a gateway whose cluster keeps its data on disk."""
     manager_port, port = free_ports(2)
 

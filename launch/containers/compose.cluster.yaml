@@ -68,7 +68,7 @@ services:
   gateway:
     <<: *zkv
     profiles: [clear-text-gateway]
-    command: zkv gateway --manager manager:5550 --bind 0.0.0.0:6379 --hold always --insecure
+    command: zkv gateway --manager manager:5550 --bind 0.0.0.0:6379 --insecure
     ports: ["127.0.0.1:6379:6379"]
     depends_on: [manager]
     healthcheck:

@@ -36,7 +36,7 @@ spec:
           command: [zkv, gateway, "--bind=0.0.0.0:6379", --tls-cert=/tls/tls.crt, --tls-key=/tls/tls.key]
           env:
             - {name: ZKV_MANAGER, valueFrom: {configMapKeyRef: {name: zkv, key: ZKV_MANAGER}}}
-            # During an outage, clients wait as for a paused Redis. With auto, most commands fail after 3 seconds.
+            # During an outage, clients wait as for a paused Redis. With never, commands fail after 3 seconds.
             - {name: ZKV_GATEWAY_HOLD, value: always}
             # For a program from one Redis server (docs/guide/namespaces.md). YAML needs the quotes.
             # - {name: ZKV_GATEWAY_NAMESPACE, value: "{redis}"}

@@ -67,7 +67,7 @@ async def test_calls_on_the_same_keys_fail_at_their_timeout(part, name, outage_m
     ("commands", "late_s"),
     [("get a", SLACK_S), ("rpush q x", SLACK_S), ("append a x", RELEASE_S), ("multi;incr a;incr b;exec", RELEASE_S)],
 )
-@on_host(GatewayPart, hold="auto", timeout_s=0.5)
+@on_host(GatewayPart, hold="never", timeout_s=0.5)
 async def test_command_that_is_not_held_fails_at_the_deadline(part, commands, late_s, outage_ms):
     client = Redis(part.targets[0])
     reply = await client("get a")

@@ -14,7 +14,7 @@ from zkv.core.settings import ClusterSettings
 from zkv.gateway import limits
 
 holding_all = on_host(GatewayPart, hold="always", orders_by_key=False, held_call_s=limits.HELD_CALL_S)
-holding_queues = on_host(GatewayPart, hold="auto", orders_by_key=False, held_call_s=limits.HELD_CALL_S)
+holding_none = on_host(GatewayPart, hold="never", orders_by_key=False, held_call_s=limits.HELD_CALL_S)
 
 
 async def connect(part, count):
@@ -82,61 +82,13 @@ async def test_long_pipeline_of_a_client_that_has_left_is_dropped(part, monkeypa
     assert await other("get a") == "oldest"
 
 
-@holding_queues
-async def test_exec_is_held_if_one_of_its_commands_is_and_a_pipeline_decides_for_each(part):
-    producer, mixed, other = await connect(part, 3)
-    async with outage(part):
-        producer.send("multi", "incr n", "incr arq:job:1", "incr m", "exec")
-        mixed.send("get a", "exists rq:job:1", "exists rq:job:2")
-        assert await mixed.read() == "TRYAGAIN"
-        assert await other.pipeline("multi", "get a", "exec") == ["OK", "QUEUED", "TRYAGAIN"]
-    assert [await producer.read() for _ in range(5)][-1] == [1, 1, 1]
-    assert [await mixed.read(), await mixed.read()] == [0, 0]
-
-
-@pytest.mark.parametrize(
-    "text", ["incr rq:n", "multi,incr rq:n,exec", "incr rq:n,incr rq:m,incr rq:o"], ids=["one", "exec", "three"]
-)
-@holding_queues
-async def test_write_that_is_sent_again_after_a_timeout_gets_unknown(part, text):
-    first, second = await connect(part, 2)
-    commands = text.split(",")
-    async with outage(part):
-        await abandon(first, *commands)
-        second.send(*commands)
-    assert [await second.read() for _ in commands].count("UNKNOWN") == text.count("incr")
-    assert await second("incr rq:n") in (1, 2)  # only one copy was expected, and the EXEC has ended
-
-
-@holding_queues
-async def test_write_gets_unknown_each_time_that_its_pipeline_is_sent_again(part):
-    *earlier, last = await connect(part, 4)
-    async with outage(part):
-        for client in earlier:
-            client.send("incr rq:n", "get rq:a")
-            client.leave_after(0.01)
-            await asyncio.sleep(1.5 * part.timeout_s)
-        last.send("incr rq:n", "get rq:n")
-    assert await last.read() == "UNKNOWN"
-    assert await last.read() in (None, "1")
-
-
 @holding_all
-async def test_write_that_is_sent_again_is_executed_as_by_redis_if_all_commands_are_held(part):
+async def test_write_that_is_sent_again_is_executed_as_by_redis(part):
     first, second = await connect(part, 2)
     async with outage(part):
         await abandon(first, "incr n")
         second.send("incr n")
     assert await second.read() in (1, 2)
-
-
-@pytest.mark.parametrize("text", ["multi,sadd rq:queues rq:queue:default,exec", "set celery-task-meta-1 done"])
-@holding_queues
-async def test_write_that_a_task_queue_may_repeat_is_executed_again(part, text):
-    first, second = await connect(part, 2)
-    async with outage(part):
-        await abandon(first, *text.split(","))
-    assert await second(*text.split(",")) in ("OK", [0], [1])
 
 
 @holding_all
@@ -179,13 +131,13 @@ async def test_pops_of_clients_that_have_left_do_not_take_a_later_item(part):
     assert await last("exists q z s") == 3
 
 
-@holding_queues
-async def test_copies_of_a_workers_write_do_not_pile_up(part):
+@holding_all
+async def test_copies_of_a_write_do_not_pile_up(part):
     *clients, last = await connect(part, 4)
     async with outage(part):
         for client in clients:
-            await abandon(client, "rpush rq:worker:a 1")
-    assert await last("rpush rq:worker:a 2", "lrange rq:worker:a 0 -1") == ["1", "2"]
+            await abandon(client, "rpush q 1")
+    assert await last("rpush q 2", "lrange q 0 -1") == ["1", "2"]
 
 
 @pytest.mark.parametrize(("later", "value"), [("set b new", "new"), ("flushdb", None)])
@@ -223,15 +175,6 @@ async def test_pipeline_of_a_client_that_has_left_ends_after_its_held_write(part
         await abandon(client, "rpush q 1", "ping", middle, "rpush q 2")
     await asyncio.sleep(1)
     assert await other("lrange q 0 -1") == ["1"]
-
-
-@holding_queues
-async def test_rest_of_a_pipeline_is_dropped_by_default(part):
-    client, other = await connect(part, 2)
-    async with outage(part):
-        await abandon(client, "get rq:a", "incr rq:n")
-    await asyncio.sleep(1)
-    assert await other("get rq:n") is None
 
 
 @pytest.mark.parametrize("handshake", ["hello 2", "client setinfo lib-name any"])
@@ -291,21 +234,11 @@ async def test_write_is_not_overwritten_after_an_outage_that_is_shorter_than_a_d
     assert await second("get a") == "new"
 
 
-@holding_queues
-async def test_write_that_is_not_held_is_not_overwritten_by_a_client_that_has_left(part):
-    first, second = await connect(part, 2)
-    async with outage(part):
-        await abandon(first, "multi", "incr rq:n", "setrange a 0 old", "exec")
-    await second("set a new")
-    await asyncio.sleep(1)
-    assert await second("mget a rq:n") == ["new", None]
-
-
 @on_host(GatewayPart, hold="always", orders_by_key=True, held_call_s=2.0)
 async def test_held_read_is_not_repeated_after_the_write_behind_it(part):
     (client,) = await connect(part, 1)
     part.block(client.server, "replies", 2.5, drops=True)
-    assert await client.pipeline("get a", "set a new") == ["TRYAGAIN", CLOSED]
+    assert await client.pipeline("get a", "set a new") == [CLOSED, CLOSED]
 
 
 @holding_all
@@ -313,7 +246,7 @@ async def test_clients_that_time_out_leave_few_copies_and_no_late_write(part):
     await part.run_trials([Timeouts(part).outage] * 8)
 
 
-@holding_queues
+@holding_all
 async def test_trial_of_an_outage_loses_the_requests_on_direct_connections(part):
     part.sim.direct.is_enabled = True
     part.timeout_s = 0.1  # a client then deletes its list before the outage ends
@@ -333,20 +266,8 @@ def test_trial_of_a_pipeline_accepts_a_lost_result_if_the_nodes_keep_none(mode, 
     check()
 
 
-@holding_queues
-async def test_run_of_gets_is_held_for_a_worker_and_for_the_keys_of_a_task_queue(part):
-    worker, producer, other = await connect(part, 3)
-    await worker("set rq:worker:1 busy")
-    async with outage(part):
-        worker.send("get a", "get b", "get c")
-        producer.send("get rq:job:1", "get rq:job:2", "get rq:job:3")
-        assert await other.pipeline("get a", "get b", "get c") == ["TRYAGAIN"] * 3
-    assert [await worker.read() for _ in range(3)] == ["oldest", None, None]
-    assert [await producer.read() for _ in range(3)] == [None] * 3
-
-
 @holding_all
-async def test_run_of_gets_is_held_if_all_commands_are(part):
+async def test_run_of_gets_is_held(part):
     (client,) = await connect(part, 1)
     async with outage(part):
         client.send("get a", "get b", "get c")
@@ -354,18 +275,36 @@ async def test_run_of_gets_is_held_if_all_commands_are(part):
     assert [await client.read() for _ in range(3)] == ["oldest", None, None]
 
 
-@holding_queues
-async def test_run_of_gets_fails_as_soon_as_one_that_has_plans(part):
-    async def failure_times_ms(client, name):
-        began_ms = part.now_ms
-        client.send(f"{name} a", f"{name} b", f"{name} c")
-        times_ms = []
-        for _ in range(3):
-            assert await client.read() == "TRYAGAIN"
-            times_ms.append(part.now_ms - began_ms)
-        return times_ms
-
-    first, second = await connect(part, 2)
+@holding_all
+async def test_pipeline_executes_every_command_after_an_outage(part):
+    (client,) = await connect(part, 1)
     async with outage(part):
-        run, planned = await asyncio.gather(failure_times_ms(first, "get"), failure_times_ms(second, "Get"))
-    assert run == pytest.approx(planned, rel=0.2)
+        client.send("copy a b", "del a")
+        await asyncio.sleep(3 * part.timeout_s)
+    assert [await client.read(), await client.read(), await client("mget a b")] == [1, 1, [None, "oldest"]]
+
+
+@pytest.mark.parametrize("text", ["copy a b", "get a", "get a,get b,get c", "watch a", "multi,append b x,exec"])
+@holding_none
+async def test_command_that_fails_in_an_outage_ends_its_pipeline(part, text):
+    client, other = await connect(part, 2)
+    async with outage(part):
+        replies = await client.pipeline(*text.split(","), "ping", "del a")
+    assert "TRYAGAIN" in replies
+    assert replies[-2:] == [CLOSED, CLOSED]
+    assert await other("get a") == "oldest"
+
+
+@holding_none
+async def test_run_of_gets_fails_within_the_time_of_one_command(part):
+    (client,) = await connect(part, 1)
+    async with outage(part), asyncio.timeout(2 * part.timeout_s + 0.5):
+        assert await client.pipeline("get a", "get b", "get c") == ["TRYAGAIN", CLOSED, CLOSED]
+
+
+@holding_none
+async def test_client_that_has_seen_an_error_keeps_its_connection(part):
+    (client,) = await connect(part, 1)
+    async with outage(part):
+        assert await client.pipeline("get a") == ["TRYAGAIN"]
+    assert await client("get a") == "oldest"

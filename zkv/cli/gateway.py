@@ -20,6 +20,7 @@ from zkv.core.locations import GATEWAY_NAMESPACE, Location, checked_gateway_name
 from zkv.errors import SettingError
 from zkv.launcher.services import GATEWAY_PORT, gateway_url
 from zkv.launcher.spec import HOLD_MODES
+from zkv.migrations.launchers import current_gateway_arguments
 from zkv.runtime.signals import hangup_means_exit
 
 if TYPE_CHECKING:
@@ -46,7 +47,12 @@ loopback and cannot reach the cluster within 30 seconds of its start.
 """
 
 
-@click.command(cls=ServerCommand, epilog=EPILOG, context_settings=CONTEXT)
+class _GatewayCommand(ServerCommand):
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        return super().parse_args(ctx, current_gateway_arguments(args))
+
+
+@click.command(cls=_GatewayCommand, epilog=EPILOG, context_settings=CONTEXT)
 @click.option("--manager", metavar="ENDPOINT", envvar="ZKV_MANAGER", show_envvar=True, help=MANAGER_HELP)
 @click.option(
     "--bind",
@@ -81,14 +87,13 @@ loopback and cannot reach the cluster within 30 seconds of its start.
 @click.option(
     "--hold",
     type=click.Choice(HOLD_MODES),
-    default="auto",
+    default="always",
     show_default=True,
     envvar="ZKV_GATEWAY_HOLD",
     show_envvar=True,
     help=(
-        "Whether commands wait for the end of an outage instead of failing. With always, an outage looks like a "
-        "paused Redis, which suits most libraries. With auto, only blocking commands and the commands of known task "
-        "queues wait."
+        "Whether commands wait for the end of an outage. With always, an outage looks like a paused Redis. With never, "
+        "commands fail after 3 seconds, which suits a cache."
     ),
 )
 @click.option(

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from zkv.launcher.scratch import ScratchDirectory
 
 EPILOG: Final = """\
-The options of `zkv start`, such as --nodes and --gateway-hold, also apply here. The exceptions are --run-dir,
+The options of `zkv start`, such as --nodes and --gateway, also apply here. The exceptions are --run-dir,
 --data-dir, --restore, --on, --detach and --print-logs. The cluster uses free ports, and keeps its data below TMPDIR.
 It has no secret unless you give --secure, and does not wait for the disk. With --no-start, `zkv start` has its usual
 defaults instead.
@@ -45,7 +45,7 @@ Examples:
 
   zkv scratch                                    open a shell, and leave it with exit
   zkv scratch --nodes 3 -- python shop.py        run one program
-  zkv scratch --gateway-hold always -- pytest    run tests that connect to REDIS_URL
+  zkv scratch --gateway -- pytest                run tests that connect to REDIS_URL
   zkv scratch --no-start                         open a shell in which to try `zkv start`
 
 Exit status: that of the shell or of COMMAND, or 128 plus the number of the signal that killed it; 126 or 127 if it

@@ -1,16 +1,14 @@
-"""The names of other libraries' keys and channels, and how gateways and nodes treat them."""
+"""The names of other libraries' keys that may exceed a quota, or are never evicted.
+
+Only its name tells a worker's record of a job from a producer's new job: arq, for example, writes both with PSETEX.
+"""
 
 from __future__ import annotations
 
 import re
-from typing import Final, Literal, NamedTuple
+from typing import Final, NamedTuple
 
 from zkv.core import namespaces
-
-Sender = Literal["any client", "worker"]
-"""Who sends a command of a task queue. An application may share its connections between a cache and a producer, so only
-a command that marks a "worker" says something about the other commands of its connection. Celery never shares its
-connections, so its writes count as those of a worker."""
 
 WHOLE_EXCESS: Final = 1.0
 HALF_EXCESS: Final = 0.5
@@ -23,8 +21,6 @@ class LibraryKey(NamedTuple):
     library: str
     pattern: str
     """A regular expression. Unless it begins with ^, it may follow a prefix that the application has chosen."""
-    held_for: Sender | None = None
-    """If set, a gateway holds commands on this name in an outage, and takes a write to come from this sender."""
     excess: float = 0
     """The part of the room beyond a full quota or node that its writes may use, because workers need them to run jobs.
 
@@ -35,30 +31,18 @@ class LibraryKey(NamedTuple):
 
 
 LIBRARY_KEYS: Final = (
-    LibraryKey("Celery", r"celery-task-meta-", held_for="worker", excess=HALF_EXCESS),  # results
-    LibraryKey("Celery", r"celery-taskset-meta-", held_for="worker"),
-    LibraryKey("Celery", r"chord-unlock-", held_for="worker"),
-    LibraryKey("Celery", r"\.pidbox", held_for="worker", excess=WHOLE_EXCESS),  # control messages
-    LibraryKey("Celery", r"celeryev", held_for="worker"),
+    LibraryKey("Celery", r"celery-task-meta-", excess=HALF_EXCESS),  # results
+    LibraryKey("Celery", r"\.pidbox", excess=WHOLE_EXCESS),  # control messages
     LibraryKey("Celery", r"celeryev\.", excess=HALF_EXCESS),  # the queues of events
     LibraryKey("kombu on zkv", r"kombu:(?:queue|exchange|removed):", excess=WHOLE_EXCESS, is_never_evicted=True),
-    LibraryKey("kombu on Redis", r"_kombu\.", held_for="worker"),
     LibraryKey("kombu on Redis", r"_kombu\.binding", excess=WHOLE_EXCESS),
-    LibraryKey("kombu on Redis", r"^unacked\Z", held_for="worker"),  # the tasks that have been popped
-    LibraryKey("kombu on Redis", r"unacked_(?:index|mutex)", held_for="worker"),
-    LibraryKey("kombu on Redis", r"unacked(?:_index|_mutex)?$", excess=WHOLE_EXCESS),
-    LibraryKey("kombu on Redis", r"^[^\x00-\x1f]{1,255}+\x06\x16\d+\Z", held_for="any client"),  # queue and priority
-    LibraryKey("RQ", r"^rq:", held_for="any client"),
-    LibraryKey("RQ", r"^rq:(?:worker:|scheduler)", held_for="worker"),
+    LibraryKey("kombu on Redis", r"unacked(?:_index|_mutex)?$", excess=WHOLE_EXCESS),  # the popped tasks
     LibraryKey("RQ", r"^rq:(?:workers?|wip|executions?|clean_\w+|scheduler)\b", excess=WHOLE_EXCESS),
     LibraryKey("RQ", r"^rq:queue:.*:intermediate\b", excess=WHOLE_EXCESS),  # the jobs that have been popped
-    LibraryKey("arq", r"^arq:", held_for="any client"),
-    LibraryKey("arq", r"^arq:(?:in-progress|retry):", held_for="worker", excess=WHOLE_EXCESS),
+    LibraryKey("arq", r"^arq:(?:in-progress|retry):", excess=WHOLE_EXCESS),
     LibraryKey("arq", r"^arq:.*:health-check\Z", excess=WHOLE_EXCESS),
-    LibraryKey("BullMQ and Bull", r"^bull:", held_for="any client"),
     LibraryKey("BullMQ and Bull", r"^bull:.*:(?:active|lock|stalled|stalled-check)\Z", excess=WHOLE_EXCESS),
     LibraryKey("Dramatiq", r":__acks__\.", excess=WHOLE_EXCESS),  # the jobs that a worker has fetched
-    LibraryKey("huey", r"^huey\.", held_for="any client"),
     LibraryKey("huey", r"^huey\.schedule\.", excess=WHOLE_EXCESS),  # popped tasks that are not due yet
     LibraryKey("huey", r"^huey\.results\.", excess=HALF_EXCESS),
     LibraryKey("PyTorch", r"^torchrun:", is_never_evicted=True),
@@ -66,7 +50,7 @@ LIBRARY_KEYS: Final = (
 )
 
 
-def expressions_of(rows: list[LibraryKey]) -> tuple[str, str]:
+def _expressions_of(rows: list[LibraryKey]) -> tuple[str, str]:
     """Return an expression to match at the start of a name, and one to search for. A combined one is much slower."""
     at_start = "|".join(row.pattern[1:] for row in rows if row.pattern.startswith("^"))
     anywhere = "|".join(row.pattern for row in rows if not row.pattern.startswith("^"))
@@ -74,9 +58,11 @@ def expressions_of(rows: list[LibraryKey]) -> tuple[str, str]:
     return at_start, anywhere
 
 
-_WHOLE_START, _WHOLE_PART = map(re.compile, expressions_of([row for row in LIBRARY_KEYS if row.excess == WHOLE_EXCESS]))
-_HALF_START, _HALF_PART = map(re.compile, expressions_of([row for row in LIBRARY_KEYS if row.excess == HALF_EXCESS]))
-_KEPT_START, _KEPT_PART = map(re.compile, expressions_of([row for row in LIBRARY_KEYS if row.is_never_evicted]))
+_WHOLE_START, _WHOLE_PART = map(
+    re.compile, _expressions_of([row for row in LIBRARY_KEYS if row.excess == WHOLE_EXCESS])
+)
+_HALF_START, _HALF_PART = map(re.compile, _expressions_of([row for row in LIBRARY_KEYS if row.excess == HALF_EXCESS]))
+_KEPT_START, _KEPT_PART = map(re.compile, _expressions_of([row for row in LIBRARY_KEYS if row.is_never_evicted]))
 
 
 def excess_of(stored: str | bytes) -> float:

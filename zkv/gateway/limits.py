@@ -7,7 +7,7 @@ from typing import Final
 from zkv.core.limits import KIB, MIB
 
 DEADLINE_S: Final = 3.0
-"""The time for one command. It must be shorter than the timeouts of clients: redis-py resends a command after 5 s."""
+"""The time for a command that is not held, or whose client has left. redis-py resends a command after 5 s."""
 BURST_WAIT_S: Final = 30.0
 """How long a transaction waits for those ahead of it while they make progress. That does not count as its own time."""
 RUNNING_TRANSACTIONS: Final = 256
@@ -31,14 +31,10 @@ HELD_CALL_S: Final = 120.0
 """The timeout of a held command's requests, which is the longest for which the nodes recognize a repeated write."""
 HELD_TIMEOUTS: Final = 3
 """How often a held command may run out of time although the cluster answers."""
-PATIENCE_S: Final = 0.08
-"""A client that disconnects after it has waited this long for a reply has given up its commands."""
 SHORTEST_TIMEOUT_S: Final = 0.005
-"""One that has waited this long may have given them up, so they must precede what it sends next."""
-RESEND_S: Final = 3.0
-"""How soon a client sends a command again after its own timeout. redis-py waits at most a second before it connects."""
-WORKER_RESEND_S: Final = 60.0
-"""The same for a worker. It can be generous, because the copies of a worker are not refused."""
+"""A client that disconnects after this long a wait may have timed out, so its writes must precede its next ones."""
+RESEND_S: Final = 60.0
+"""How soon a client sends a command again after its own timeout. It can be generous, because a copy only waits."""
 PROBED_KEYS: Final = 16
 """How many keys are read to find out whether any shard is available, or tried before a copy of a write."""
 OUTAGE_LOGIN_S: Final = 0.5
@@ -81,7 +77,7 @@ FIRST_CONTACT_S: Final = 1.0
 STARTUP_S: Final = 30.0
 """How long a gateway that must have a cluster with a secret waits for it."""
 CLOSING_S: Final = 5.0
-"""How long a connection that is being closed may take to read its replies."""
+"""How long a client may take to read its last replies if the gateway stops, or if it has no valid login."""
 TURN_S: Final = 0.02
 """How long one connection's pipeline is executed before the others are served."""
 INTAKE_S: Final = 0.1
@@ -104,7 +100,10 @@ Behind a blocked command it reads on, so as to notice that the client leaves, an
 STALL_S: Final = 1.0
 """When a held command has taken this long, the gateway reads on behind it too, and stops at `REQUEST_BYTES`."""
 UNREAD_BYTES: Final = 128 * MIB
-"""Replies that a client has not read. Beyond it, the connection is closed."""
+"""Replies that a client has not read. Beyond it, a subscriber is disconnected, and any other client is not served.
+
+A client that has no more than `BACKLOG_BYTES` of input waiting can read, so it is not served beyond that size already.
+"""
 REPLY_BYTES: Final = 128 * MIB
 """What one command, EXEC or script may fetch from the nodes, and the size of its reply."""
 ELEMENT_OVERHEAD_BYTES: Final = 8
@@ -195,8 +194,6 @@ LOOKAHEAD_REQUESTS: Final = 1000
 """How many changes of subscriptions in a connection's input a PUBLISH on another connection cannot overtake."""
 SUBSCRIBED_PATTERN_BYTES: Final = 128 * KIB
 """All different patterns of a gateway's subscribers. A message may have to be matched against all of them."""
-ATOMIC_MESSAGES: Final = 4096
-"""Outside database 0, an EXEC with more messages sends them after its commit, which is faster."""
 KEPT_MESSAGES: Final = 50_000
 KEPT_MESSAGES_S: Final = 30.0
 """A gateway that falls further behind the published messages disconnects its subscribers."""

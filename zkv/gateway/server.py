@@ -28,7 +28,6 @@ from zkv.gateway.network.certificates import Certificate, tls_context
 from zkv.gateway.network.connection import Connection
 from zkv.gateway.network.listener import Listener
 from zkv.gateway.outages.holds import HoldMode, Holds
-from zkv.gateway.outages.log import OutageLog
 from zkv.gateway.pubsub.subscriptions import Subscriptions
 from zkv.gateway.session import Session
 from zkv.runtime.clock import now_s
@@ -58,7 +57,7 @@ class Gateway:
         orders_by_key: bool = False,
         tls: Certificate | ssl.SSLContext | None = None,
         insecure: bool = False,
-        hold: HoldMode = "auto",
+        hold: HoldMode = "always",
     ) -> None:
         """`orders_by_key` keeps the order of a pipeline only for each key. Port 0 is replaced by a free one."""
         self.host = host
@@ -79,7 +78,6 @@ class Gateway:
         self._reporter = Reporter(manager, namespace, self.accounts.open_accounts, lambda: len(self.connections))
         self.intake = Intake()
         self.holds = Holds(hold)
-        self.outages = OutageLog()
         self.statistics = Statistics()
         self._numbers = count(1)
         self._server = Listener(self._accept)
@@ -179,6 +177,10 @@ class Gateway:
         for connection in connections:
             connection.close()
         await asyncio.gather(*(connection.task for connection in connections))
+        if connections:
+            await asyncio.wait([connection.lost for connection in connections], timeout=limits.CLOSING_S)
+        for connection in connections:  # uvloop would wait for ever for a client that does not read its last replies
+            connection.abort()
         self.interpreters.close()
         await asyncio.gather(self.subscriptions.counts.close(), self._reporter.close())
         await self.accounts.close()

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import takewhile
 from typing import Final, Protocol
 
 from zkv.client.for_gateway import HELD_TIMEOUT_S, Ticket, WatchedKey
@@ -17,6 +18,7 @@ from zkv.gateway.execution.database import Database, is_final
 from zkv.gateway.execution.dollars import Dollars
 from zkv.gateway.execution.get_runs import execute_gets
 from zkv.gateway.execution.intake import Intake
+from zkv.gateway.execution.pacing import HeavyCalls
 from zkv.gateway.execution.plans import Action, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.failures import NO_AUTH, outage_of, reply_to
 from zkv.gateway.formats.data import Name
@@ -25,12 +27,10 @@ from zkv.gateway.lua.quick_runs import FailedScripts, QuickRuns
 from zkv.gateway.lua.store import ScriptStore
 from zkv.gateway.monitoring.statistics import Statistics
 from zkv.gateway.monitoring.traffic import Call, Traffic
-from zkv.gateway.outages.holder import Holder, State, can_repeat
+from zkv.gateway.outages.failed_watches import proof_of_duplicate
+from zkv.gateway.outages.holder import Holder, can_repeat
 from zkv.gateway.outages.holds import Dropped, Holds
-from zkv.gateway.outages.log import OutageLog
-from zkv.gateway.outages.resends import RESENT, Write
-from zkv.gateway.outages.task_queues import is_safe_to_repeat, proof_of_duplicate
-from zkv.gateway.pubsub.postponed_messages import PostponedMessages
+from zkv.gateway.outages.resends import Write
 from zkv.gateway.pubsub.subscriptions import Subscriptions
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply, Several, Status
 from zkv.gateway.resp.requests import GetRun, Request
@@ -56,6 +56,10 @@ class Peer(Protocol):
     def peek_gets(self) -> GetRun | None: ...
     def consume(self, run: GetRun) -> None: ...
     def send(self, reply: Reply) -> None: ...
+    def has_input(self) -> bool: ...
+    def is_closing(self) -> bool: ...
+    def must_wait(self) -> bool: ...
+    async def wait(self) -> None: ...
     def keep_reading(self) -> None: ...
     def count_for(self, account: Account | None) -> None: ...
     def close(self) -> None: ...
@@ -75,7 +79,6 @@ class Host(Protocol):
     accounts: Accounts
     intake: Intake
     holds: Holds
-    outages: OutageLog
     statistics: Statistics
     port: int
 
@@ -91,8 +94,6 @@ class Queued:
     size: int = 0
     refusal: CommandError | None = None
     """The first error in queueing, after which EXEC executes nothing."""
-    is_held: bool = False
-    """Whether one of them is held during an outage, so that the EXEC is too."""
     has_steps: bool = False
     """Whether one of them is a command on all keys, so that the EXEC is not one transaction."""
 
@@ -129,15 +130,11 @@ class Session:
         self.subscriptions = 0
         self.is_blocked = False
         """Whether a command is waiting for an item or an entry."""
-        self.postponed = PostponedMessages()
         self.quick_runs = QuickRuns(host.failed_scripts)
         self.may_publish = False
         """Whether the current command has checked that right. It can be revoked, so this is not kept for longer."""
-        self.holder = Holder(host.holds, peer.ended, lambda: self.database if self.account else None)
-        self._is_next_held = False
-        """Whether the plan that `_next_plan` has last returned waits for the end of an outage."""
-        self._blocking: Plan = _NOTHING
-        """The plan of the latest blocking command."""
+        self._heavy_calls = HeavyCalls()
+        self.holder = Holder(host.holds, peer, lambda: self.database if self.account else None)
 
     @property
     def database(self) -> Database:
@@ -177,37 +174,34 @@ class Session:
         holder.task = asyncio.current_task()
         try:
             if self.host.intake.must_wait():  # other connections have used up this iteration of the event loop
-                holder.begin()  # the input is dropped if the client gives up meanwhile
                 await self.host.intake.wait()
                 self.peer.begin_turn()
             self._answered_s = now_s()
             while gets := self.peer.peek_gets():  # a shortcut for a pipeline that begins with GETs
-                if not self._needs_no_plans(gets):
+                if not self._needs_no_plans():
                     break
                 await self._serve_gets(gets)
             plan = self._next_plan()
             while plan is not _NOTHING:
-                holder.is_held = self._is_next_held  # a held command waits for the end of an outage instead of failing
                 if type(plan) is KeyCommand:
                     run, following = self._gather_run(plan)
                 else:
                     run = []
                     following = _NOTHING
-                if holder.is_held:
-                    holder.writes.begin(following)  # the planned writes now run, except that of `following`
-                    await self._serve_held(run or [plan], run)
-                else:
-                    await self._serve_once(run or [plan], run)
+                holder.writes.begin(following)  # the planned writes now run, except that of `following`
+                await self._serve_plans(run or [plan], run)
                 plan = self._next_plan() if following is _NOTHING else following
-        except Dropped:  # the client has left, or an outage ends its connection (SAFETY 69)
+            if not self.peer.has_input():
+                self._heavy_calls.reset()
+        except Dropped:  # a command has not been executed, so no later one may be (SAFETY 69)
             self.peer.close()
         except asyncio.CancelledError:
-            if holder.state is not State.CLOSED:  # otherwise the holder has cancelled this task to drop the command
+            if not holder.is_closed:  # otherwise the holder has cancelled this task to drop the command
                 raise
             self.peer.close()
         finally:
             holder.task = None
-            holder.writes.copies = []
+            holder.pause()
 
     async def execute(self, plan: Plan) -> Reply:
         """Execute one plan outside a transaction, and return its reply."""
@@ -220,10 +214,7 @@ class Session:
         try:
             if type(plan) is Action:
                 return await plan.run()
-            assert self.account is not None
-            execute = partial(self.database.execute_atomically, [plan], on_run=self.postponed.clear)
-            # Each wrapper may repeat it: without quick runs of scripts, or, if too large, publishing after the commit.
-            (reply,), _ = await self.postponed.commit(self.account, lambda: self.quick_runs.commit(execute))
+            (reply,) = await self.quick_runs.commit(partial(self.database.execute_atomically, [plan]))
             return reply
         except CommandError as error:
             return error
@@ -241,38 +232,38 @@ class Session:
         del self._unanswered[:count]
         self.peer.send(replies[0] if count == 1 else Several(replies))
 
-    def _needs_no_plans(self, gets: GetRun) -> bool:
-        """Return whether none of these GETs may have to be refused, queued or held."""
-        if self.account is None or self.subscriptions or self.queued is not None:
-            return False
-        return not self.holder.must_hold_any_get(gets.keys)
+    def _needs_no_plans(self) -> bool:
+        """Return whether a GET is neither refused nor queued."""
+        return self.account is not None and not self.subscriptions and self.queued is None
 
     async def _serve_gets(self, gets: GetRun) -> None:
-        """Do what `_serve_once` does for a run of GETs, but make plans only if their batch fails. Raises Dropped."""
+        """Do what `_serve_plans` does for a run of GETs, but make plans only if their batch fails. Raises Dropped."""
         self.peer.consume(gets)
         self.commands += len(gets.keys)
-        self.holder.is_held = False
-        self.holder.begin()  # raises Dropped if the client has left
+        if self.peer.must_wait():
+            await self._wait_for_peer()
+        self.holder.begin()
         replies = await execute_gets(self.database, gets.keys, by_key=self.host.orders_by_key)
+        has_failed = CommandError in map(type, replies) and any(map(outage_of, replies))
+        if has_failed and self.holder.is_held:  # the GETs from the first failure on are held one by one
+            replies = list(takewhile(lambda reply: outage_of(reply) is None, replies))
         if replies:
             began_s = self._answered_s
             self._answered_s = now_s()
             self.traffic.count_gets(replies, self._answered_s - began_s)
             self.peer.send(Several(replies))
-        if CommandError in map(type, replies):
-            self._note_errors(replies)
-        for key in gets.keys[len(replies) :]:  # the GETs that the batch has not answered
-            request = [b"get", key]
-            command = table.find(request)
-            self._unanswered.append((command, request))
-            await self._serve_once([command.plan(self, request)], [])
+        requests = [[b"get", key] for key in gets.keys[len(replies) :]]  # those that the batch has not answered
+        self._unanswered += [(table.find(request), request) for request in requests]
+        if has_failed and not self.holder.is_held:
+            self._end_pipeline()
+        if requests:
+            await self._serve_plans([table.find(request).plan(self, request) for request in requests], [])
 
     def _next_plan(self) -> Plan:
         """Return the plan of the next request that has arrived, or `_NOTHING`.
 
-        This also sets `_is_next_held`. The plan of a request that is refused, or queued after MULTI, is its reply.
+        The plan of a request that is refused, or queued after MULTI, is its reply.
         """
-        self._is_next_held = False
         request = self.peer.next_request()
         if request is None:
             return _NOTHING
@@ -281,37 +272,18 @@ class Session:
             command = table.find(request)
             self._check_allowed(command)
             self.commands += 1
-            is_held = self.holder.must_hold(command, request, self.account is not None)
-            if self.queued is not None and self.queued.is_held:
-                is_held = True
             # After MULTI, only commands such as EXEC and DISCARD are executed at once.
             if self.queued is not None and "unqueued" not in command.flags:
-                self.queued.is_held = is_held
                 return self._enqueue(self.queued, command, request)
         except CommandError as error:
             if self.queued is not None:
                 self.queued.refusal = self.queued.refusal or error  # the EXEC will execute nothing
             return error
-        self._is_next_held = is_held
-        write = None
-        if is_held:
-            requests = self._written_by(command, request)
-            if requests:
-                write = Write(self.peer.address, self.database_number, requests)
-        # Refuse a write that repeats one whose client gave up during an outage, as that may still take effect.
-        # A worker exits on UNKNOWN, so its copy is executed (see `resends`).
-        if write and not self.holder.is_worker and self.holder.writes.is_copy(write, is_worker=False):
-            self.holder.writes.copies.append(write)
-            if self.queued is not None:
-                self.discard_transaction()
-            return CommandError(RESENT)
         self._unanswered[-1] = command, request
         plan = command.plan(self, request)
-        if write:
-            self.holder.writes.planned.append((plan, write))
-        if type(plan) is Action and "blocking" in command.flags:
-            self._blocking = plan
-            self._is_next_held = self.host.holds.mode != "never"
+        written = self._written_by(command, request)
+        if written:
+            self.holder.writes.planned.append((plan, Write(self.peer.address, self.database_number, written)))
         # A call with large arguments might not fit into one request to a node.
         if type(plan) is KeyCommand and not is_small(request, self.peer.request_bytes):
             plan.is_direct = False
@@ -349,11 +321,16 @@ class Session:
         run = [first]
         by_key = self.host.orders_by_key  # whether a pipeline keeps its order only for each key
         closed: set[Name] = set()  # the keys of calls that may be run again, which no later call may overtake
+        heavy_calls = 0
         while len(run) < limits.RUN_COMMANDS:
+            if not run[-1].is_direct:
+                heavy_calls += 1
+            if heavy_calls >= self._heavy_calls.most:
+                break
             if by_key and not is_final(run[-1]):
                 closed.add(run[-1].key)
             plan = self._next_plan()
-            if type(plan) is not KeyCommand or self._is_next_held != self.holder.is_held:  # a run is held as a whole
+            if type(plan) is not KeyCommand:
                 return run, plan
             if by_key and plan.key in closed:
                 return run, plan
@@ -365,11 +342,14 @@ class Session:
     async def _execute_together(self, run: list[KeyCommand]) -> list[Reply]:
         """Return the replies to the first calls of a run. The others must be executed one by one."""
         self.holder.begin()
-        if self.host.orders_by_key:
-            return await self.database.execute_by_key(run)
-        if len(run) < limits.SHORTEST_BATCH:  # so few are faster one by one
+        by_key = self.host.orders_by_key
+        if not by_key and len(run) < limits.SHORTEST_BATCH:  # so few are faster one by one
             return []
-        return await self.database.execute_in_order(run)
+        began_s = now_s()
+        replies = await (self.database.execute_by_key(run) if by_key else self.database.execute_in_order(run))
+        if replies:
+            self._heavy_calls.note_run(sum(not call.is_direct for call in run), now_s() - began_s)
+        return replies
 
     def _written_by(self, command: table.Command, request: Request) -> list[Request]:
         """Return the requests of a command that must not take effect twice. A blocking pop puts its item back."""
@@ -379,63 +359,79 @@ class Session:
             return []
         if command.name != "exec":
             return []
-        return [
-            queued_request
-            for queued_command, queued_request in self.queued.requests
-            if "write" in queued_command.flags and not is_safe_to_repeat(queued_request)
-        ]
+        return [queued_request for kind, queued_request in self.queued.requests if "write" in kind.flags]
 
-    async def _serve_once(self, plans: Sequence[Plan], run: list[KeyCommand]) -> None:
+    async def _serve_plans(self, plans: Sequence[Plan], run: list[KeyCommand]) -> None:
         """Execute plans, and send their replies. `run` has the same plans if they are key commands. Raises Dropped."""
-        if len(run) > 1:
-            replies = await self._execute_together(run)
-            if replies:
-                self._answer(*replies)
-                self._note_errors(replies)
-                plans = run[len(replies) :]
-        for plan in plans:
-            self.holder.begin(plan, is_exec=self.queued is not None and not self.queued.has_steps)
-            reply = await self.execute(plan)
-            self._answer(reply)
-            if type(reply) is CommandError:
-                self._note_errors([reply])
-
-    def _note_errors(self, replies: list[Reply]) -> None:
-        """Log outages. Raises Dropped after one if the connection has ended or the gateway is stopping (SAFETY 69)."""
-        self.host.outages.note(replies)
-        is_ending = self.peer.ended.done() or self.host.holds.is_stopping
-        if is_ending and any(map(outage_of, replies)):
-            raise Dropped  # the rest of the pipeline would take effect whenever the outage ends
-
-    async def _serve_held(self, plans: Sequence[Plan], run: list[KeyCommand]) -> None:
-        """Do what `_serve_once` does, but wait for the end of an outage."""
         holder = self.holder
-        token = HELD_TIMEOUT_S.set(limits.HELD_CALL_S)  # the calls to the cluster get this long timeout
+        token = HELD_TIMEOUT_S.set(limits.HELD_CALL_S if holder.is_held else None)  # for the calls to the cluster
         try:
+            if self.peer.must_wait():
+                await self._wait_for_peer()
             if holder.writes.running:
-                await holder.wait_for_finishing()  # the writes of clients that may have timed out go first (SAFETY 69)
-            # A task queue's worker repeats a write after its own timeout. Such a copy is executed, but first waits here
-            # until its keys can be written, so that copies do not pile up at a node.
-            copies = [write for write in holder.writes.running if holder.writes.is_copy(write, is_worker=True)]
-            if copies:
-                holder.begin_delay()
-                requests = (request for write in copies for request in write.requests)
-                await self.database.wait_for_writes(table.find(request).plan(self, request) for request in requests)
-            replies = await self._execute_together(run) if len(run) > 1 else []
-            for at, plan in enumerate(plans):
-                if at >= len(replies):  # it was not executed with the others
-                    self._answer(await self._execute_held(plan))
-                    continue
-                reply = replies[at]
-                outage = outage_of(reply)
-                if outage and can_repeat(run, replies, at):  # neither it nor a later call on its key has had an effect
-                    reply = await self._execute_held(plan)
-                elif outage and outage.outcome_unknown:
-                    reply = holder.fail(reply)  # raises Dropped for a worker, which would exit on the error
-                self._answer(reply)
+                await self._wait_for_earlier_writes()
+            answered = await self._serve_together(run) if len(run) > 1 else 0
+            for at in range(answered, len(plans)):
+                if at and self.peer.must_wait():
+                    await self._wait_for_peer()
+                await self._serve_alone(plans[at])
         finally:
             holder.writes.running = []
             HELD_TIMEOUT_S.reset(token)
+
+    async def _wait_for_peer(self) -> None:
+        self.holder.pause()
+        await self.peer.wait()
+        self._answered_s = now_s()
+
+    async def _wait_for_earlier_writes(self) -> None:
+        """Let the writes of clients that may have timed out go first (SAFETY 69)."""
+        holder = self.holder
+        if self.host.holds.finishing:
+            await holder.wait_for_finishing()
+        # A client may repeat a write after its own timeout. Such a copy is executed, but first waits here until its
+        # keys can be written, so that copies do not pile up at a node.
+        copies = list(filter(holder.writes.is_copy, holder.writes.running))
+        if copies and holder.is_held:
+            holder.begin_delay()
+            requests = (request for write in copies for request in write.requests)
+            await self.database.wait_for_writes(table.find(request).plan(self, request) for request in requests)
+
+    async def _serve_together(self, run: list[KeyCommand]) -> int:
+        """Answer the first calls of a run, and return their number. The others must be executed one by one."""
+        replies = await self._execute_together(run)
+        has_failed = CommandError in map(type, replies) and any(map(outage_of, replies))
+        if not has_failed or not self.holder.is_held:
+            if replies:
+                self._answer(*replies)
+            if has_failed:
+                self._end_pipeline()
+            return len(replies)
+        for at, reply in enumerate(replies):
+            if outage_of(reply) is None:
+                self._answer(reply)
+            elif can_repeat(run, replies, at):  # neither it nor a later call on its key has had an effect
+                await self._serve_alone(run[at])
+            else:
+                self.holder.drop()
+        return len(replies)
+
+    async def _serve_alone(self, plan: Plan) -> None:
+        """Execute one plan, and send its reply. Raises Dropped."""
+        self.holder.begin(plan, is_exec=self.queued is not None and not self.queued.has_steps)
+        reply = await (self._execute_held(plan) if self.holder.is_held else self.execute(plan))
+        self._answer(reply)
+        if type(reply) is CommandError and outage_of(reply):
+            self._end_pipeline()
+
+    def _end_pipeline(self) -> None:
+        """Raise Dropped after TRYAGAIN or UNKNOWN, unless the client will see the error before its next command.
+
+        That command may rely on the failed one, as a DEL relies on a COPY. Only a closed connection also stops those
+        that are still on their way, so a gateway that holds commands always closes it.
+        """
+        if self.holder.is_held or self._unanswered or self.peer.has_input():
+            raise Dropped
 
     async def _execute_held(self, plan: Plan) -> Reply:
         """Execute a plan, and repeat it while an outage keeps it from having any effect. Raises Dropped."""
@@ -446,8 +442,7 @@ class Session:
             self.watched = watched  # each run of EXEC takes them
             return self.execute(plan)
 
-        self.holder.begin(plan, is_exec=queued is not None and not queued.has_steps)
-        reply = await self.holder.hold(execute, is_blocking=plan is self._blocking)
+        reply = await self.holder.hold(execute)
         # The null array is the reply to an EXEC whose WATCH has failed.
         if reply is NULL_ARRAY and queued is not None and await self._would_lose_job(queued):
             return CommandError("TRYAGAIN the command was not executed: the cluster could not check its WATCH")

@@ -147,8 +147,8 @@ class LocalCluster:
         inject faults (docs/operating/monitoring.md). `gateway` serves Redis clients at `gateway_url`
         (docs/guide/gateway.md). `gateway_namespace` implies `gateway`, and names the namespace of its database 0, which
         defaults to `"redis"`. A name in braces, such as `"{redis}"`, keeps all its keys in one shard. `gateway_hold`
-        also implies `gateway`, and says which commands wait for the end of an outage instead of failing: all
-        ("always"), none ("never"), or blocking commands and those of known task queues ("auto", the default).
+        also implies `gateway`, and says whether commands wait for the end of an outage ("always", the default) or fail
+        ("never").
 
         Raises SettingError for invalid or conflicting settings, and LaunchError if the cluster cannot be started.
         """

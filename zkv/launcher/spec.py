@@ -46,7 +46,7 @@ MANAGER: Final = "manager"
 """The process name of the manager. The nodes are `server1` … `serverN`."""
 BACKUP: Final = "backup"
 """The name of the process that makes automatic backups."""
-HOLD_MODES: Final = ("auto", "always", "never")
+HOLD_MODES: Final = ("always", "never")
 """The values of a gateway's option `--hold`."""
 DISK: Final = "disk"
 """The subject of the warning that some nodes refuse writes because of their disks."""

@@ -19,6 +19,7 @@ FORMER_AGENT_VERSION: Final = "0.7.0 (protocol 9)"
 """What that agent announces, because the launcher refuses any other version. Their messages have not changed."""
 _REMOVED_SETTING: Final = "oldest_client"
 _REMOVED_FLAG: Final = "--oldest-client"
+_REMOVED_HOLD: Final = "auto"
 
 
 def _former_launcher_omits(arguments: Sequence[str], *flags: str) -> bool:
@@ -50,6 +51,18 @@ def current_web_arguments(arguments: Sequence[str]) -> list[str]:
     if has_host and _former_launcher_omits(arguments, "--insecure"):
         return [*arguments, "--insecure"]
     return list(arguments)
+
+
+def current_gateway_arguments(arguments: Sequence[str]) -> list[str]:
+    """Return the arguments of `zkv gateway` without the removed mode of holding, if a launcher has passed it."""
+    if LOG_FILE_ENV not in os.environ:
+        return list(arguments)
+    return ["--hold=always" if argument == f"--hold={_REMOVED_HOLD}" else argument for argument in arguments]
+
+
+def current_options(stored: Mapping[str, T]) -> dict[str, T]:
+    """Return the launcher's options in a stored plan without the removed mode of holding."""
+    return {name: value for name, value in stored.items() if (name, value) != ("gateway_hold", _REMOVED_HOLD)}
 
 
 def current_manager_arguments(arguments: Sequence[str]) -> list[str]:

@@ -12,7 +12,13 @@ from tests.support.services import missing, until
 from zkv.gateway import limits
 
 _NUMBERS = count()
-ALWAYS_ON_BOTH_LOOPS = ("test_access.py", "test_connections.py", "test_limits.py", "test_tls.py")
+ALWAYS_ON_BOTH_LOOPS = (
+    "test_access.py",
+    "test_connections.py",
+    "test_limits.py",
+    "test_slow_readers.py",
+    "test_tls.py",
+)
 """The files that test the handling of sockets."""
 SLOW_ON_ASYNCIO = (
     "test_blocking.py",
@@ -126,3 +132,9 @@ def redis(redis_port):
     with RawClient(redis_port) as client:
         client("flushall")
         yield client
+
+
+@pytest.fixture
+def _without_holding(gateway):
+    """Let a command that meets an outage reply with its error."""
+    gateway.holds.mode = "never"

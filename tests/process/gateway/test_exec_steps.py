@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.gateway import OK, RawClient, Typed, error_of, gateway_in_thread
+from tests.support.gateway import OK, Typed, error_of
 from zkv.errors import TimedOut
 from zkv.gateway.commands import scans
 
@@ -66,19 +66,21 @@ def test_own_writes_do_not_abort_later_steps(ask):
 
 
 @pytest.mark.usefixtures("failing_count")
+@pytest.mark.usefixtures("_without_holding")
 def test_failure_before_any_write_may_be_repeated(ask):
     assert error_of(execute(ask, "get n; dbsize; incr n")).startswith("TRYAGAIN")
     assert ask("exists", "n") == 0
 
 
 @pytest.mark.usefixtures("failing_count")
+@pytest.mark.usefixtures("_without_holding")
 def test_failure_after_a_write_is_unknown_and_ends_the_exec(ask):
     assert error_of(execute(ask, "incr n; dbsize; incr n")).startswith("UNKNOWN")
     assert ask("get", "n") == b"1"
 
 
 @pytest.mark.usefixtures("failing_count")
-def test_held_exec_is_not_repeated_after_a_write(cluster, namespace, ask):
-    with gateway_in_thread(cluster.manager, namespace=namespace) as gateway, RawClient(gateway.port) as client:
-        assert error_of(execute(client, "incr rq:n; dbsize")).startswith("UNKNOWN")
-    assert ask("get", "rq:n") == b"1"
+def test_held_exec_is_not_repeated_after_a_write(ask, kv):
+    with pytest.raises(EOFError):
+        execute(ask, "incr n; dbsize")
+    assert kv.get("n") == 1

@@ -34,13 +34,14 @@ def test_item_that_cannot_go_back_repeats_and_hides_no_command(ask, kv, in_exec)
     assert kv.get("n") == 1
 
 
+@pytest.mark.usefixtures("_without_holding")
 def test_exec_does_nothing_after_a_watch_that_has_failed(ask, kv, monkeypatch):
     def fail(*_):
         raise Unavailable("no primary")
 
     with monkeypatch.context() as patch:
         patch.setattr("zkv.gateway.commands.transactions.observe", fail)
-        replies = ask.pipeline([["watch", "a"], ["multi"], ["set", "a", 1], ["exec"], ["watch", "a"]])
+        replies = [ask(*text.split()) for text in ("watch a", "multi", "set a 1", "exec", "watch a")]
     assert error_of(replies[0]).startswith("TRYAGAIN")
     assert replies[3] == Typed("*", b"-1")
     assert not kv.exists("a")

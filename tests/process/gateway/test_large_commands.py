@@ -212,6 +212,7 @@ def test_long_removal_by_rank_keeps_the_top_members_when_others_are_popped(ask, 
     assert (ask("zremrangebyrank", "a", 0, -11), ask("zcard", "a")) == (SCALED - 60, 10)
 
 
+@pytest.mark.usefixtures("_without_holding")
 def test_interrupted_trim_reports_unknown_and_has_made_progress(ask, before_step):
     fill(ask, "list")
     before_step("deque.trim", 2, time_out)

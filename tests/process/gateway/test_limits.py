@@ -201,14 +201,6 @@ def test_connections_leave_descriptors_to_the_gateway(monkeypatch, descriptors, 
         assert capacity.most_connections() == most
 
 
-def test_client_that_reads_no_replies_is_closed(gateway, ask, connect, monkeypatch):
-    monkeypatch.setattr(limits, "UNREAD_BYTES", MIB)
-    client, connection = connect()
-    send_until_closed(client, packed("echo", bytes(100 * KIB)))
-    wait_until_gone(gateway, connection)
-    assert all(ask("echo", bytes(100 * KIB)) == bytes(100 * KIB) for _ in range(20))
-
-
 def test_subscriber_that_reads_no_messages_is_closed_and_others_get_all(ask, connect, monkeypatch):
     monkeypatch.setattr(limits, "UNREAD_BYTES", MIB)
     (slow, _), (fast, _), message = connect(), connect(), bytes(500 * KIB)
@@ -221,13 +213,6 @@ def test_subscriber_that_reads_no_messages_is_closed_and_others_get_all(ask, con
         return receivers
 
     eventually(lambda: publish() == 1, "the slow subscriber is gone")
-
-
-def test_closed_connection_that_does_not_read_its_last_replies_is_dropped(gateway, connect, monkeypatch):
-    monkeypatch.setattr(limits, "CLOSING_S", 0.05)
-    client, connection = connect()
-    client.socket.sendall(packed("echo", bytes(32 * MIB)) + packed("quit"))
-    wait_until_gone(gateway, connection)
 
 
 def test_backlog_behind_a_blocked_command_is_executed_afterwards(ask, connect, monkeypatch):

@@ -62,10 +62,11 @@ def assert_is_closed(client):
 
 def test_gateway_that_starts_first_answers_and_keeps_the_selected_database(clients):
     (port,) = free_ports(1)
-    with gateway_in_thread(f"tcp://127.0.0.1:{port}") as gateway:
+    with gateway_in_thread(f"tcp://127.0.0.1:{port}", hold="never") as gateway:
         plain, greeting, reset, queueing = (clients(gateway) for _ in range(4))
         assert plain.pipeline([["ping"], ["select", 1], ["echo", bytes(100_000)]]) == [PONG, OK, bytes(100_000)]
-        assert greeting.pipeline([["hello", 3], ["auth", "x"], ["select", 2]])[-1] == OK
+        assert error_of(greeting.pipeline([["hello", 3], ["auth", "x"]])[-1])
+        assert greeting("select", 2) == OK
         assert reset.pipeline([["select", 1], ["reset"], ["select", 3]])[-1] == OK
         assert queueing.pipeline([["select", 4], ["multi"]]) == [OK, OK]
         with LocalCluster(1, shards=1, port=port, **STEADY) as cluster:
@@ -88,9 +89,10 @@ def test_gateway_beside_a_frozen_manager_keeps_the_database_and_demands_the_pass
     with ExitStack() as stack:
         with frozen_manager(cluster), monkeypatch.context() as patch:
             patch.setattr(limits, "DEADLINE_S", 0.2)
-            gateway = stack.enter_context(start(cluster.manager, patch, is_exposed, namespace=namespace))
+            gateway = stack.enter_context(start(cluster.manager, patch, is_exposed, namespace=namespace, hold="never"))
             user, anonymous = clients(gateway), clients(gateway)
-            refusal, *replies = user.pipeline([["hello", 2, "auth", "default", password], ["select", 3], ["ping"]])
+            refusal = user("hello", 2, "auth", "default", password)
+            replies = user.pipeline([["select", 3], ["ping"]])
             assert (error_of(refusal).split()[0], replies) == ("TRYAGAIN", [OK, PONG])
             assert error_of(anonymous("ping")).startswith("NOAUTH") if is_exposed else anonymous("ping") == PONG
         eventually(gateway.discovery.done, "the gateway has reached the cluster")
@@ -121,7 +123,9 @@ def test_held_login_continues_when_a_cluster_with_a_secret_starts(clients, tmp_p
         ask.send("auth", password)
         with LocalCluster(1, **options):
             reply = ask.read()
-            assert reply == OK or error_of(reply).startswith("TRYAGAIN")
+            if reply != OK:
+                assert error_of(reply).startswith("TRYAGAIN")
+                ask = clients(gateway)
             eventually(lambda: ask("auth", password) == OK, "the password is accepted")
             assert ask.pipeline([["select", 3], ["set", "a", 1]]) == [OK, OK]
 
@@ -203,7 +207,7 @@ def test_login_is_held_until_the_manager_can_check_it(cluster, clients, monkeypa
         assert ask("ping") == PONG
 
 
-@pytest.mark.parametrize("hold", ["always", "auto"])
+@pytest.mark.parametrize("hold", ["always", "never"])
 def test_only_a_held_login_outlasts_the_time_for_logging_in(cluster, clients, monkeypatch, hold):
     async def check_later(secret):
         has_begun.set()
@@ -347,7 +351,7 @@ def test_rotation_closes_the_connections_that_have_only_the_old_secret(clients, 
 def test_login_with_a_known_password_does_not_wait_for_a_paused_node(cluster, clients, monkeypatch):
     password = Path(cluster.secret).read_text()
     monkeypatch.setattr(limits, "RECHECK_S", 600.0)
-    with gateway_in_thread(cluster.manager) as gateway:
+    with gateway_in_thread(cluster.manager, hold="never") as gateway:
         first = clients(gateway)
         eventually(lambda: first.pipeline([["auth", password], ["exists", "a"]]) == [OK, 0], "the user is served")
         cluster.pause("server1")

@@ -136,9 +136,9 @@ def test_commands_outlast_a_restart_and_take_effect_once(tmp_path, start_gateway
         assert_each_took_effect_once(clients, subscriber, connect())
 
 
-def test_gateway_that_stops_in_an_outage_does_not_try_each_command_of_a_pipeline(gateway, ask, monkeypatch):
+def test_gateway_that_holds_nothing_does_not_try_each_command_of_a_pipeline(gateway, ask, monkeypatch):
     left = fail_with(monkeypatch, *[Unavailable("away")] * 2)
-    gateway.holds.is_stopping = True
+    gateway.holds.mode = "never"
     send(ask, "get n, get n")
     assert error_of(ask.read()).startswith("TRYAGAIN")
     with pytest.raises(EOFError):
@@ -155,45 +155,6 @@ def fail_with(monkeypatch, *errors):
     left, execute = list(errors), Database.execute
     monkeypatch.setattr(Database, "execute", fail)
     return left
-
-
-def held(ask, left, text):
-    """Return whether the last command of `text` outlasts a failure of the cluster."""
-    left[:] = [Unavailable("away")]
-    reply = ask.pipeline([command.split() for command in text.split(",")])[-1]
-    assert not left
-    return not error_of(reply)
-
-
-def test_log_names_the_option_once_in_each_outage(ask, monkeypatch, caplog):
-    left = fail_with(monkeypatch)
-    assert error_of(ask("incr"))
-    assert held(ask, left, "incr rq:n")
-    assert "--hold" not in caplog.text
-    assert not held(ask, left, "incr n")
-    assert not held(ask, left, "incr n")
-    assert caplog.text.count("--hold always") == 1
-    monkeypatch.setattr("zkv.gateway.outages.log.QUIET_S", 0.0)
-    assert not held(ask, left, "incr n")
-    assert caplog.text.count("--hold always") == 2
-
-
-def test_program_beside_a_worker_gets_tryagain(gateway, ask, monkeypatch):
-    left = fail_with(monkeypatch)
-    with RawClient(gateway.port) as worker:
-        assert not held(worker, left, "incr n")
-        assert held(worker, left, "hset rq:worker:first state busy")
-        assert held(worker, left, "incr n")
-        assert not held(ask, left, "client setinfo lib-name ioredis, incr n")
-        gateway.holds.mode = "never"
-        assert not held(worker, left, "incr n")
-
-
-@pytest.mark.parametrize("text", ["blpop jobs 0.001", "rpush rq:queue:default job", "get celery-task-meta-1"])
-def test_held_command_that_marks_no_worker_leaves_the_others_of_its_connection_alone(ask, monkeypatch, text):
-    left = fail_with(monkeypatch)
-    assert held(ask, left, text)
-    assert not held(ask, left, "incr n")
 
 
 @pytest.mark.parametrize("kept", ["arq:job:1", "arq:result:1", "other"])
@@ -213,34 +174,17 @@ def test_blocking_command_with_an_unknown_outcome_closes_its_connection(ask, mon
         ask("blpop", "jobs", 1)
 
 
-@pytest.mark.parametrize(("mode", "is_worker"), [("auto", False), ("auto", True), ("always", False)])
-@pytest.mark.parametrize("code", ["TRYAGAIN", "UNKNOWN"])
-def test_hold_that_fails_gives_an_error_or_disconnects(gateway, ask, kv, monkeypatch, code, mode, is_worker):
-    gateway.holds.mode, is_closed = mode, is_worker or mode == "always"
-    assert not is_worker or ask("hset", "rq:worker:first", "state", "busy") == 1
-    monkeypatch.setattr(limits, "HOLD_S", 0.0)
-    fail_with(monkeypatch, Unavailable("away", outcome_unknown=code == "UNKNOWN"))
-    send(ask, "incr rq:n, incr later")
-    if is_closed:
-        with pytest.raises(EOFError):
-            ask.read()
-    else:
-        assert error_of(ask.read()).startswith(code)
-        assert ask.read() == 1
-    assert kv.mget(["rq:n", "later"]) == [None, None if is_closed else 1]
-
-
 def test_command_that_is_too_slow_for_a_healthy_cluster_is_not_held_for_long(gateway, ask, monkeypatch):
-    gateway.holds.mode = "always"
     assert ask("incr", "n") == 1
     monkeypatch.setattr(Database, "check_stall", lambda _: False)
     left = fail_with(monkeypatch, *[TimedOut("too slow", outcome_unknown=False)] * (limits.HELD_TIMEOUTS + 1))
     assert error_of(ask("incr", "n")).startswith("TRYAGAIN")
     assert len(left) == 1
+    with pytest.raises(EOFError):  # a command that is on its way must not be executed
+        ask.read()
 
 
 def test_command_stays_held_if_replies_before_its_commit_are_lost(gateway, ask, monkeypatch):
-    gateway.holds.mode = "always"
     monkeypatch.setattr(Database, "check_stall", lambda _: False)
     fail_with(monkeypatch, *[TimedOut(RESULT_LOST[wire.OVERTAKEN], outcome_unknown=False)] * limits.HELD_TIMEOUTS)
     assert ask("incr", "n") == 1
@@ -271,7 +215,7 @@ def test_write_is_abandoned_at_once_if_its_client_leaves_during_a_later_run(gate
     monkeypatch.setattr(limits, "RESEND_S", 600.0)
     monkeypatch.setattr(Database, "execute", fail_late_and_then_wait)
     try:
-        send(ask, "rpush rq:queue:default job")
+        send(ask, "rpush q job")
         eventually(lambda: len(runs) > 1, "the command runs again")
         ask.socket.shutdown(socket.SHUT_WR)
         eventually(lambda: gateway.holds.abandoned.expiries, "the gateway expects a copy")
@@ -280,7 +224,6 @@ def test_write_is_abandoned_at_once_if_its_client_leaves_during_a_later_run(gate
 
 
 def test_script_of_a_client_that_has_left_does_not_commit(cluster, gateway, ask, monkeypatch):
-    monkeypatch.setattr(gateway.holds, "mode", "always")
     monkeypatch.setattr(limits, "HELD_TIMEOUTS", 100)
     ask("rpush", "jobs", "a")
     pop = "redis.call('lpop', KEYS[1])"
@@ -325,3 +268,13 @@ def test_commands_are_held_while_a_primary_answers_but_has_lost_its_backup(start
                 kv.put("any", 1, timeout_s=10 * DEADLINE_S)
         cluster.resume("manager", backup)
         assert {text: client.read() for text, client in clients.items()} == exchanges
+
+
+@pytest.mark.parametrize("is_unknown", [False, True])
+def test_hold_that_fails_disconnects_and_executes_nothing_more(ask, kv, monkeypatch, is_unknown):
+    monkeypatch.setattr(limits, "HOLD_S", 0.0)
+    fail_with(monkeypatch, Unavailable("away", outcome_unknown=is_unknown))
+    send(ask, "incr n, incr later")
+    with pytest.raises(EOFError):
+        ask.read()
+    assert kv.mget(["n", "later"]) == [None, None]

@@ -8,6 +8,7 @@ import pytest
 
 from tests.process.support import WAIT_S
 from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
+from zkv.core.limits import MIB
 from zkv.gateway import limits
 from zkv.gateway.formats.patterns import Pattern
 from zkv.gateway.pubsub.subscriptions import MESSAGES, _Feed
@@ -90,9 +91,7 @@ def test_a_transaction_publishes_once_and_only_if_it_commits(ask, subscriber, da
 
 
 @pytest.mark.parametrize("first", [("set", "a", 1), ("setrange", "a", 0, 1)], ids=["batch", "transaction"])
-@pytest.mark.parametrize("most", [9, 10], ids=["postponed", "atomic"])
-def test_messages_of_an_exec_in_another_database_keep_their_order(ask, subscriber, monkeypatch, first, most):
-    monkeypatch.setattr(limits, "ATOMIC_MESSAGES", most)
+def test_messages_of_an_exec_in_another_database_keep_their_order(ask, subscriber, first):
     subscriber("subscribe", "news")
     requests = [("publish", "news", number) for number in range(10)]
     assert ask.pipeline([("select", 1), ("multi",), first, *requests, ("exec",)])[-1][1:] == [1] * 10
@@ -143,3 +142,13 @@ def test_a_command_beyond_a_limit_subscribes_to_nothing(ask, subscriber, monkeyp
     assert error_of(subscriber("psubscribe", "b", "c"))
     assert error_of(subscriber("subscribe", "c" * (limits.CHANNEL_BYTES + 1)))
     assert subscriber("psubscribe", "b") == [b"psubscribe", b"b", 2]
+
+
+@pytest.mark.parametrize("database", [0, 1])
+def test_transaction_whose_message_is_too_large_changes_nothing(ask, database):
+    message = bytes(17 * MIB)
+    script = "redis.call('set', 'state', 'done') redis.call('publish', 'news', ARGV[1])"
+    ask("select", database)
+    assert error_of(ask("eval", script, 0, message))
+    assert error_of(ask.pipeline([("multi",), ("set", "state", "done"), ("publish", "news", message), ("exec",)])[-1])
+    assert ask("exists", "state") == 0

@@ -152,12 +152,6 @@ def test_idle_connections_count_towards_the_limit_on_memory(start_gateway, conne
         eventually(lambda: len(gateway.connections) == 2, "one connection is closed")
 
 
-def test_client_that_reads_no_replies_is_closed(start_gateway, connect, monkeypatch):
-    monkeypatch.setattr(limits, "UNREAD_BYTES", MIB)
-    with start_gateway(), connect() as ask, pytest.raises((ConnectionError, ssl.SSLError)):
-        ask.socket.sendall(packed("echo", bytes(100 * KIB)) * 1000)
-
-
 def test_client_that_has_stopped_sending_gets_its_replies(start_gateway, connect):
     with start_gateway(), connect() as ask:
         ask.socket.sendall(packed("set", "last", 1) + packed("get", "last"))
@@ -226,3 +220,10 @@ def test_renewed_certificate_is_served_and_open_connections_stay(cluster, tmp_pa
         write_certificate(*files)
         later = eventually(lambda: connect(gateway.port), "the gateway shows the new certificate")
         assert earlier("quit") == later("quit") == OK
+
+
+def test_client_that_reads_late_gets_all_replies(start_gateway, connect, monkeypatch):
+    monkeypatch.setattr(limits, "UNREAD_BYTES", 2 * MIB)
+    value = bytes(100 * KIB)
+    with start_gateway(), connect() as ask:
+        assert ask.pipeline([["echo", value]] * 200) == [value] * 200

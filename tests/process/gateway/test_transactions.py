@@ -107,6 +107,7 @@ def test_exec_may_write_one_string_more_often_than_a_collection(ask, monkeypatch
 
 @pytest.mark.parametrize("length", [1, LONG_EXEC_COMMANDS])
 @pytest.mark.parametrize("code", ["TRYAGAIN", "UNKNOWN"])
+@pytest.mark.usefixtures("_without_holding")
 def test_only_a_long_exec_that_was_not_executed_in_time_is_told_to_split(ask, monkeypatch, length, code):
     async def time_out(*_):
         raise TimedOut("too late", outcome_unknown=code == "UNKNOWN")

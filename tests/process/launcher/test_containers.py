@@ -63,7 +63,7 @@ def test_defaults_are_one_node_one_shard_and_fixed_ports(options):
         ([], {"ZKV_BIND": "::"}, "bind", "::"),
         ([], {"ZKV_GATEWAY_HOLD": "never"}, "gateway_hold", "never"),
         ([], {"ZKV_GATEWAY_NAMESPACE": "shop"}, "gateway_namespace", "shop"),
-        (["--gateway-hold=auto"], {"ZKV_GATEWAY_HOLD": "never"}, "gateway_hold", "auto"),
+        (["--gateway-hold=always"], {"ZKV_GATEWAY_HOLD": "never"}, "gateway_hold", "always"),
         (["--gateway-namespace=own"], {"ZKV_GATEWAY_NAMESPACE": "shop"}, "gateway_namespace", "own"),
         (["--no-gateway"], {}, "gateway_port", None),
         (["--no-respawn"], {}, "respawn", False),

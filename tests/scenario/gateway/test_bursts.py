@@ -212,3 +212,19 @@ async def test_progress_in_a_later_lane_counts_for_those_that_wait_in_an_earlier
 
     await asyncio.gather(*(work("b") for _ in range(100)), *(work("a", "b") for _ in range(20)))
     assert not admission._lanes
+
+
+@with_gateway("always")
+async def test_pipeline_of_heavy_calls_is_executed_in_short_runs(part, monkeypatch):
+    async def execute_slowly(self, calls):
+        sizes.append(len(calls))
+        await asyncio.sleep(len(calls) * RUN_S)
+        return await execute_in_order(self, calls)
+
+    sizes = []
+    execute_in_order = database.Database.execute_in_order
+    monkeypatch.setattr(database.Database, "execute_in_order", execute_slowly)
+    (client,) = await connect(part, 1)
+    await client("rpush q a b")
+    assert await client.pipeline(*["lrange q 0 -1"] * 300) == [["a", "b"]] * 300
+    assert max(sizes) < 50

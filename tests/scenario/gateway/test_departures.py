@@ -63,6 +63,7 @@ async def test_exec_of_a_client_that_has_left_does_not_undo_a_later_write(part, 
     async with without_node(part):
         await time_out(part, "multi,setrange session 0 ada,exec", timeout_s)
         other.send("del session")
+        await asyncio.sleep(limits.DEADLINE_S)
     assert [await other.read(), await other("exists session")] == [0, 0]
 
 
@@ -71,13 +72,14 @@ async def test_exec_of_a_client_that_has_left_does_not_undo_a_later_write(part, 
     ["get a,del q", "append q2 x", "lmove q q2 left left", "watch a,multi,del q,exec", "flushdb", "dbsize,del q"],
 )
 @pytest.mark.parametrize("mode", ["always", "never"])
-def test_nothing_starts_after_a_timeout_that_is_shorter_than_the_deadline(mode, text):
+def test_nothing_starts_after_an_outage_that_outlasts_the_deadline_of_a_client_that_has_left(mode, text):
     @holding(mode)
     async def check(part):
         client = await connect(part)
         await client("rpush q job")
         async with without_node(part):
             await time_out(part, text)
+            await asyncio.sleep(limits.DEADLINE_S)
         assert await client.pipeline("llen q", "exists q2") == [1, 0]
 
     check()
@@ -130,7 +132,7 @@ async def test_copies_of_a_write_do_not_pile_up(part, outage, text):
     client = await connect(part)
     async with paused(part.sim.manager), outage(part):
         for _ in range(6):
-            await time_out(part, text)
+            await time_out(part, text, 1.5 * limits.DEADLINE_S)
         client.send(*text.split(","))
     assert await Redis(client.server)("lrem q 0 job") in (1, 2)
 
@@ -159,11 +161,11 @@ async def test_writes_of_clients_with_very_short_timeouts_keep_their_order(part)
     assert [await client.read(), await client("get a")] == [4, "1234"]
 
 
-@pytest.mark.parametrize(("text", "timeout_s"), [("get slow", 0), ("select 1,get slow", 0.05)])
+@pytest.mark.parametrize(
+    ("text", "timeout_s"), [("set n 0", 0), ("select 1,set n 0", 0.05), ("get n", 0.05), ("set other 0", 0.05)]
+)
 @holding("always")
-async def test_write_waits_neither_for_input_that_ends_at_once_nor_for_another_database(
-    part, monkeypatch, text, timeout_s
-):
+async def test_write_waits_only_for_a_timed_out_write_to_its_key(part, monkeypatch, text, timeout_s):
     client = await connect(part)
     with monkeypatch.context() as patch:
         patch.setattr(Database, "execute", lambda *_: asyncio.sleep(1))
@@ -182,3 +184,40 @@ async def test_renamed_key_exists_until_the_end_of_an_exec_that_is_held_beyond_i
         await asyncio.sleep(1)
     assert [await client.read() for _ in range(5)][-1] == ["OK", "OK", 2]
     assert await client("exists a b") == 0
+
+
+@pytest.mark.parametrize("timeout_s", [0, 0.1, 2.0])
+@holding("always")
+async def test_input_is_executed_after_a_short_outage_although_its_client_has_stopped_sending(part, timeout_s):
+    await connect(part)
+    async with without_node(part):
+        client = await time_out(part, "get n,incr n,get n,incr n", timeout_s)
+    assert [await client.read() for _ in range(5)] == [None, 1, "1", 2, CLOSED]
+
+
+@holding("always")
+async def test_slow_command_of_a_client_that_has_not_waited_is_executed_by_a_healthy_cluster(part, monkeypatch):
+    async def execute_slowly(self, plan):
+        await asyncio.sleep(2 * limits.DEADLINE_S)
+        return await execute(self, plan)
+
+    client = await connect(part)
+    execute = Database.execute
+    monkeypatch.setattr(Database, "execute", execute_slowly)
+    client.leave_after(0)
+    assert await client.pipeline("incr n") == [1]
+
+
+@pytest.mark.parametrize("text", ["mset b old a old", "multi,append a old,exec", "get b,ping,set a old", "flushdb"])
+@pytest.mark.parametrize("mode", ["always", "never"])
+def test_write_of_a_client_that_has_timed_out_precedes_its_next_write(mode, text):
+    @holding(mode)
+    async def check(part):
+        client = await connect(part)
+        async with without_node(part):
+            await time_out(part, text)
+            client.send("set a new")
+            await asyncio.sleep(0.1)
+        assert [await client.read(), await client("get a")] == ["OK", "new"]
+
+    check()

@@ -8,6 +8,7 @@ from tests.simulator.gateway.part import GatewayPart
 from tests.simulator.gateway.redis import CLOSED, Redis
 from tests.support.hosts import ONE_NODE, on_host
 from zkv.gateway import limits
+from zkv.gateway.pubsub.subscriber_counts import SubscriberCounts
 from zkv.gateway.pubsub.subscriptions import _Feed
 
 ARRIVAL_S = 0.1
@@ -175,9 +176,49 @@ def test_order_survives_an_outage(hold, outage_s):
 async def test_publisher_is_refused_in_time_if_the_change_takes_too_long(part, delay, commands):
     listener, speaker = await connect(part)
     delay["s"] = limits.DEADLINE_S * 0.8
-    await send(listener, "subscribe a", "subscribe b", "subscribe room")
+    for channel in ("a", "b", "room"):  # the later two arrive too late to share the wait of the first
+        await send(listener, f"subscribe {channel}")
     async with asyncio.timeout(limits.DEADLINE_S + 1):
         assert (await speaker.pipeline(*commands.split(",")))[-1] == "TRYAGAIN"
     await read(listener, 3)
     assert await speaker("publish room again") == 1
     assert await listener.read() == ["message", "room", "again"]
+
+
+@pytest.mark.parametrize("verb", ["subscribe", "psubscribe", "ssubscribe"])
+@on_gateway("always")
+async def test_many_changes_share_their_requests_to_the_nodes(part, monkeypatch, verb):
+    def count_calls(owner, name):
+        def counted(*arguments):
+            calls.append(name)
+            return original(*arguments)
+
+        original = getattr(owner, name)
+        monkeypatch.setattr(owner, name, counted)
+
+    calls = []
+    count_calls(_Feed, "catch_up")
+    count_calls(SubscriberCounts, "_write")
+    listener, _ = await connect(part)
+    for command in (verb, verb.replace("sub", "unsub")):
+        replies = await listener.pipeline(*(f"{command} room{number}" for number in range(300)))
+        assert [reply[:2] for reply in replies] == [[command, f"room{number}"] for number in range(300)]
+    assert len(calls) < 20
+
+
+@on_gateway("always")
+async def test_acknowledged_subscriptions_are_counted_by_another_gateway(part):
+    listener, _ = await connect(part)
+    other = Redis(part.targets[1])
+    await other("get ready")
+    listener.send("subscribe a", "subscribe b", "unsubscribe", "subscribe c", "ping", "subscribe d")
+    await read(listener, 5)
+    assert await other("pubsub numsub a b c") == ["a", 0, "b", 0, "c", 1]
+
+
+@on_gateway("always")
+async def test_acknowledgement_does_not_wait_for_a_later_blocking_command(part):
+    listener, _ = await connect(part)
+    listener.send("subscribe a", "unsubscribe a", "blpop nothing 0")
+    async with asyncio.timeout(1):
+        assert await read(listener, 2) == [["subscribe", "a", 1], ["unsubscribe", "a", 0]]

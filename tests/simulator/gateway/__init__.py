@@ -2,7 +2,7 @@
 
 - `redis`: a Redis client.
 - `servers`: the gateways, with their settings and faults.
-- `appends`: commands, pipelines, transactions and resent writes on shared keys, which must be strictly serializable.
+- `appends`: commands, pipelines, transactions and abandoned writes on shared keys, which must be strictly serializable.
 - `dialogues`: commands on private keys, whose replies are known.
 - `pops`: blocking pops.
 - `timeouts`: clients that time out and resend, and expiries that are held.

@@ -8,15 +8,13 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from tests.checkers.serializability import NOT_DONE, OK, Append, Read, Transaction
-from tests.simulator.gateway.redis import CLOSED, Redis, outcome_of
+from tests.simulator.gateway.redis import Redis, outcome_of
 from tests.simulator.gateway.servers import Servers
 from tests.simulator.hosts.host import Host
 from zkv.gateway import limits
-from zkv.gateway.outages.resends import RESENT
 
-STRINGS: Final = "text1", "text2", "rq:text"
-LISTS: Final = "list1", "rq:list"
-"""Commands on the keys of RQ are held."""
+STRINGS: Final = "text1", "text2", "text3"
+LISTS: Final = "list1", "list2"
 KEYS: Final = *STRINGS, *LISTS
 
 
@@ -80,17 +78,12 @@ class Appends:
     def _finish_single(self, transaction: Transaction, command: Command, reply: Any) -> None:
         self._finish(transaction, [command], [reply] if outcome_of(reply) == OK else reply)
 
-    def _is_held(self, commands: list[Command]) -> bool:
-        is_of_queue = any(command.key.startswith("rq:") for command in commands)
-        return self._part.hold == "always" or (self._part.hold == "auto" and is_of_queue)
-
-    def _check_held(self, redis: Redis, began_ms: float, reply: Any, *, is_held: bool) -> None:
-        """Check that a held command has not failed early, and that no command is mistaken for a resent one."""
+    def _check_held(self, redis: Redis, began_ms: float, reply: Any) -> None:
+        """Check that a held command has not failed early."""
         part = self._part
         taken_s = part.seconds_since(redis.server, began_ms)
-        problem = f"a command that is {'' if is_held else 'not '}held got {reply!r} after {taken_s:.2f} s"
-        part.require(getattr(reply, "text", "") != RESENT, "unexpected-error", problem)
-        if is_held:
+        problem = f"a held command got {reply!r} after {taken_s:.2f} s"
+        if part.hold == "always":
             self._counters["commands held beyond their deadline"] += taken_s > limits.DEADLINE_S
             part.require(reply != "TRYAGAIN" or taken_s > 2 * limits.DEADLINE_S, "unexpected-error", problem)
             if reply == "UNKNOWN" and not self._is_beyond_waiting(reply.text) and part.has_steady_time:
@@ -108,17 +101,14 @@ class Appends:
         name = part.unique()
         earlier: dict[str, list[str]] = defaultdict(list)
         with part.connect() as redis:
-            is_worker = part.hold != "never" and self._rng.random() < 0.15
-            if is_worker:
-                await redis("SET rq:worker:1 busy")
             transactions = [self._begin(redis, [command]) for command in commands]
             redis.send(*map(str, commands))
             for command, transaction in zip(commands, transactions, strict=True):
                 reply = await redis.read()
                 self._finish_single(transaction, command, reply)
-                if is_worker or part.hold == "always":
-                    part.require(reply != "UNKNOWN", "unexpected-error", f"a worker got {reply!r}")
-                self._check_held(redis, transaction.start_ms, reply, is_held=is_worker or self._is_held([command]))
+                if part.hold == "always":
+                    part.require(reply != "UNKNOWN", "unexpected-error", f"a held command got {reply!r}")
+                self._check_held(redis, transaction.start_ms, reply)
                 if transaction.outcome == OK:  # an imaginary list tells the checker the order
                     order = f"the order of pipeline {name} {command.key if part.orders_by_key else ''}"
                     word = part.unique()
@@ -157,7 +147,7 @@ class Appends:
             *_, reply = await redis.pipeline("MULTI", *map(str, commands), *extra, "EXEC")
             replies = seen + reply[: len(commands)] if isinstance(reply, list) else reply
             self._finish(transaction, watched + commands, replies)
-            self._check_held(redis, transaction.start_ms, reply, is_held=self._is_held(commands))
+            self._check_held(redis, transaction.start_ms, reply)
             part.require(watched or reply is not None, "wrong-result", "an EXEC without WATCH got nil")
             self._counters["EXECs that a WATCH has stopped"] += reply is None
 
@@ -167,10 +157,10 @@ class Appends:
             transaction = self._begin(redis, [])
             self._finish(transaction, list(map(Command, STRINGS)), await redis(f"MGET {' '.join(STRINGS)}"))
 
-    async def resend(self) -> None:
-        """Leave during a held write, and send it again if the gateway drops it. It must not take effect twice."""
+    async def leave(self) -> None:
+        """Leave during a write. The gateway must not hold it for long, and it must not take effect twice."""
         part = self._part
-        command = Command(self._rng.choice(("rq:text", "rq:list")), self._part.unique())
+        command = Command(self._rng.choice(("text3", "list2")), self._part.unique())
         is_exec = self._rng.random() < 0.4
         texts = ["MULTI", str(command), "EXEC"] if is_exec else [str(command)]
         with part.connect() as redis:
@@ -185,10 +175,6 @@ class Appends:
         part.require(
             taken_s < 1.2 * limits.DEADLINE_S + 0.1, "stuck-call", f"{texts} was held after its client had left"
         )
-        if reply is CLOSED and part.hold == "auto":  # with "always", both copies may take effect, as in Redis
-            with Redis(redis.server) as redis:
-                *_, reply = await redis.pipeline(*texts)
-            self._counters["resent writes refused"] += getattr(reply, "text", "") == RESENT
 
     async def read_all(self) -> None:
         """Read all keys, and compare them with the lengths that the appends have reported."""

@@ -95,5 +95,5 @@ async def observe_pipeline(part: Servers) -> None:
 
 def _is_lost_result(part: Servers, reply: Error) -> bool:
     """Return whether a repeated request may end so, because this run keeps no results for retries (SAFETY 24)."""
-    is_lost = "the result is lost" in reply.text or (reply is CLOSED and part.hold == "always")
+    is_lost = "the result is lost" in reply.text or reply is CLOSED
     return is_lost and sessions.RESULTS_BYTES < 1024

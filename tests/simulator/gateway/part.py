@@ -24,7 +24,6 @@ class GatewayPart(Servers):
         *(f"Redis commands with the outcome {outcome}" for outcome in ("ok", "not done", "unknown")),
         "commands held beyond their deadline",
         "commit groups of gateways",
-        "resent writes refused",
         "writes dropped after their clients left",
         "writes resent through another gateway",
         "EXECs that a WATCH has stopped",
@@ -55,11 +54,11 @@ class GatewayPart(Servers):
         ]
         self._trials += appends.crowd, self._outage, appends.read_all, pops.count_items, self._timeouts.outage
         shared: list[Activity] = [appends.pipeline, appends.transaction]
-        self._in_outages = [*shared, *[appends.append_to_one_key] * 3, appends.resend, pops.pop, messages.publish]
+        self._in_outages = [*shared, *[appends.append_to_one_key] * 3, appends.leave, pops.pop, messages.publish]
         roles: list[list[Activity]] = [
             shared,
-            [*shared, appends.resend, appends.read_strings, appends.crowd],
-            [appends.resend, appends.pipeline],
+            [*shared, appends.leave, appends.read_strings, appends.crowd],
+            [appends.leave, appends.pipeline],
             [self._timeouts.resend],
             [pops.push, pops.pop],
             [messages.publish, messages.subscribe],

@@ -18,7 +18,7 @@ from zkv.gateway.execution import watch_retries
 from zkv.gateway.outages.holds import HoldMode
 from zkv.gateway.server import Gateway
 
-HOLD_MODES: Final[tuple[HoldMode, ...]] = "auto", "auto", "always", "always", "never"
+HOLD_MODES: Final[tuple[HoldMode, ...]] = "always", "always", "always", "never", "never"
 
 
 class Servers(HostPart):

@@ -15,7 +15,7 @@ from tests.simulator.hosts.part import Disturbed, expect
 PUSHES: Final = "{push}", "MULTI; {push}; EXEC", "MULTI; SETRANGE {key}:job 0 x; {push}; EXEC", "LLEN {key}; {push}"
 EXPIRIES: Final = "SET {key} 1 PXAT {date}", "PEXPIREAT {key} {date}", "MULTI; GETEX {key} PXAT {date}; EXEC"
 MAX_COPIES: Final = 3
-"""With `--hold always`, an outage leaves one copy of a write from each gateway, and the client then sends another."""
+"""With `--hold always`, an outage leaves one old copy of a write from each gateway, and the client sends another."""
 
 
 class Timeouts:
@@ -32,7 +32,7 @@ class Timeouts:
         """Push an item until that succeeds or the client gives up. Then delete the list, and return its key."""
         part = self._part
         began_ms = self._part.now_ms
-        key = self._rng.choice(("", "rq:", "rq:worker:")) + part.unique()
+        key = part.unique()
         item = part.unique()
         commands = (script or self._rng.choice(PUSHES)).format(key=key, push=f"RPUSH {key} {item}").split("; ")
         timeout_s = part.timeout_s * self._rng.uniform(0.3, 1.7)
@@ -56,7 +56,8 @@ class Timeouts:
         problem = f"{commands} was sent {len(servers)} times, and has added {copies} items"
         part.require(copies or not is_done, "lost-write", problem)
         part.require(copies <= len(servers), "duplicate-write", problem)
-        expect(copies <= MAX_COPIES or part.hold != "always", problem)
+        recent = int(part.timeout_s / timeout_s)  # the copies whose deadline has not passed when an outage ends
+        expect(copies <= MAX_COPIES + recent or part.hold != "always", problem)
         await self._insist(f"DEL {key}")
         return key
 
@@ -74,7 +75,7 @@ class Timeouts:
         A direct connection would deliver its requests when the partition ends, which SAFETY 69 permits.
         """
         part = self._part
-        dated = f"rq:{self._part.unique()}"
+        dated = part.unique()
         await self._insist(f"SET {dated} 1")
         frames = self._rng.choice(("requests", "requests", "replies"))
         duration_s = min(6 * part.timeout_s, 2.0)

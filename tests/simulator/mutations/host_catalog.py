@@ -17,7 +17,6 @@ from zkv.gateway.commands.pops import ListPop
 from zkv.gateway.execution.database import Database
 from zkv.gateway.lua import quick_runs
 from zkv.gateway.outages.holder import Holder
-from zkv.gateway.outages.resends import AbandonedWrites
 from zkv.gateway.pubsub import subscriptions
 
 
@@ -55,14 +54,8 @@ def rule_52_places_of_pops_forgotten(patch: Patch) -> None:
 
 @gateway_mutation
 def copies_of_a_write_pile_up(patch: Patch) -> None:
-    """The gateway sends each copy of a worker's write to the node, although the earlier ones are unanswered."""
+    """The gateway sends each copy of a write to the node, although the earlier ones are unanswered."""
     patch.set(Database, "wait_for_writes", lambda *_: asyncio.sleep(0))
-
-
-@gateway_mutation
-def resent_write_executed(patch: Patch) -> None:
-    """The gateway forgets a held write whose client has left, and executes the copy that the client sends."""
-    patch.set(AbandonedWrites, "add", lambda *_: None)
 
 
 @gateway_mutation
@@ -80,7 +73,7 @@ def rule_69_write_overtakes_finishing_client(patch: Patch) -> None:
 @gateway_mutation
 def rule_69_write_outlives_client(patch: Patch) -> None:
     """The gateway continues to hold the command of a client that has left."""
-    patch.set(Holder, "_must_drop", lambda self: self._holds.is_stopping)
+    patch.set(Holder, "_is_overdue", lambda self: self._holds.is_stopping)
 
 
 @gateway_mutation

@@ -2,12 +2,15 @@
 
 import zlib
 
+import click
 import pytest
 
+from zkv.cli.gateway import main as gateway
 from zkv.cli.manager import main as manager
 from zkv.core.settings import ClusterSettings
 from zkv.errors import SettingError
 from zkv.launcher.spec import ClusterSpec
+from zkv.runtime.parent_process import LOG_FILE_ENV
 
 
 @pytest.mark.parametrize(
@@ -34,3 +37,10 @@ def test_settings_of_0_7_are_read_and_have_its_fingerprint():
     settings = ClusterSettings.from_wire({"memory_limit_bytes": 2**20, "eviction": "lru", "oldest_client": "0.1"})
     assert settings == ClusterSettings(memory_limit_bytes=2**20, eviction="lru")
     assert settings.is_confirmed_by(zlib.crc32(b"1048576 lru 0.2"))
+
+
+def test_gateway_accepts_the_removed_mode_of_holding_only_from_a_launcher(monkeypatch):
+    with pytest.raises(click.ClickException, match="auto"):
+        gateway.make_context("zkv gateway", ["--hold=auto"])
+    monkeypatch.setenv(LOG_FILE_ENV, "gateway.log")
+    assert gateway.make_context("zkv gateway", ["--hold=auto"]).params["hold"] == "always"

@@ -54,7 +54,7 @@ Common options:
   --backup-dir DIR     Write regular backups into this directory.
   --insecure           Run without a secret, open to all who can connect.
   --web                Also serve a live page and metrics.
-  --gateway-hold [always|auto|never]  Also serve Redis clients; prefer always.
+  --gateway            Also serve Redis clients.
   --on WHERE           Run on other machines: ssh:FILE, slurm or allocation.
 """
 
@@ -101,7 +101,7 @@ Examples:
   zkv start --nodes 3 --rep 2 --autoscale 3:8                       add and drain nodes as the load changes
   zkv start --shard-map launch/shardmaps/three.json                 place the shards as the file says
   zkv start --web --allow-faults                                    serve a web page that can inject faults
-  zkv start --gateway-hold always                                   also serve Redis clients
+  zkv start --gateway                                               also serve Redis clients
   zkv start --backup-dir backups --backup-every 1h                  keep the last 24 hourly backups
   zkv start --restore --run-dir copy --port 0                       start from a copy of a run directory
   zkv start --bind 0.0.0.0                                          serve other machines and containers
@@ -320,8 +320,8 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
 @click.option(
     "--gateway-hold",
     type=click.Choice(HOLD_MODES),
-    help="Like --gateway, with this value for its --hold. With always, Redis clients wait for the end of an outage "
-    "instead of getting errors.  [default: auto]",
+    help="Like --gateway, with this value for its --hold. With never, Redis clients get errors during an outage "
+    "instead of waiting for its end.  [default: always]",
 )
 @backup_options(default_every=exact_duration(DEFAULT_EVERY_S), default_keep=str(DEFAULT_KEEP))
 @click.option("--no-backup", is_flag=True, help="Turn off the --backup-dir of the last start.")

@@ -11,7 +11,7 @@ from zkv.core.gateway_keys import MESSAGES
 from zkv.errors import AccessDenied, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.execution.database import Database, execute_inside
-from zkv.gateway.execution.plans import Action, DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
+from zkv.gateway.execution.plans import Action, DataPlan, KeyCommand, Plan, TransactionCommand
 from zkv.gateway.failures import reply_to
 from zkv.gateway.formats.patterns import Pattern
 from zkv.gateway.pubsub.pending_changes import CHANNEL, PATTERN, SHARD_CHANNEL, Change, Kind, wait_for
@@ -66,8 +66,6 @@ def _publish(session: Session, kind: Kind, channel: bytes, message: bytes) -> Pl
     assert account is not None
     database = account.database()
     key: Any = qualified_key(database.client, MESSAGES) if session.database_number else MESSAGES
-    session.postponed.is_possible = bool(session.database_number)
-    is_postponed = session.postponed.is_possible and session.postponed.is_active
 
     def add(kv: Any) -> Any:
         return message_stream(kv, key).add([kind == SHARD_CHANNEL, channel, message])
@@ -75,24 +73,18 @@ def _publish(session: Session, kind: Kind, channel: bytes, message: bytes) -> Pl
     def count(_: object) -> Reply:
         return session.host.subscriptions.receivers(kind, channel)
 
-    def postpone(_: object) -> Reply:
-        session.postponed.add(kind, channel, message)
-        return count(None)
-
     async def check_and_add(tx: AsyncTransaction) -> Reply:
         try:
             await check_right_to_publish(session)
         except AccessDenied as error:
             raise reply_to(error) from None
-        if is_postponed:
-            return postpone(None)
         return count(await add(tx))
 
     call = KeyCommand(key, add, count, is_direct=True)
     earlier = session.host.subscriptions.pending.concerning(kind, channel)
     if not earlier and not session.database_number and len(message) < limits.DIRECT_BYTES // 2:
         return call
-    inside: DataPlan = KeyCommands([], postpone) if is_postponed else call
+    inside: DataPlan = call
     if _must_check_right(session):
         inside = TransactionCommand((), check_and_add)
     if earlier:

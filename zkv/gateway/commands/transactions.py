@@ -28,7 +28,7 @@ from zkv.gateway.execution.database import keys_of, valid_keys
 from zkv.gateway.execution.pacing import collect
 from zkv.gateway.execution.plans import Action, KeyCommand, Plan
 from zkv.gateway.execution.watch_retries import MAX_WAIT_S
-from zkv.gateway.failures import outage_of, reply_to, reply_to_exec
+from zkv.gateway.failures import outage_of, reply_to_exec
 from zkv.gateway.formats.data import Name, all_stored
 from zkv.gateway.resp.replies import NULL_ARRAY, OK, CommandError, Reply
 from zkv.gateway.session import Queued, Session, is_small
@@ -108,7 +108,7 @@ async def _execute(session: Session, queued: Queued) -> Reply:
     if queued.refusal is not None:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
     observed = {key: read for key, read in watched.items() if read is not None}
-    if len(observed) < len(watched):  # a client that has pipelined its WATCH has not seen the error
+    if len(observed) < len(watched):  # the client has ignored the error of its WATCH
         return NULL_ARRAY
     if queued.has_steps:
         return await _execute_steps(session, queued, observed)
@@ -174,8 +174,7 @@ async def _execute_on_all_keys(session: Session, step: Queued, observed: Watched
 
 async def _commit(session: Session, queued: Queued, observed: WatchedKeys) -> Reply:
     """Execute commands as one transaction. Return their replies, nil if a watched key has changed, or an error."""
-    messages = sum(_publishes(kind) for kind, _ in queued.requests)
-    if messages:
+    if any(_publishes(kind) for kind, _ in queued.requests):
         with suppress(ZkvError):  # PUBLISH then checks again, which turns a batch into a slower transaction
             await check_right_to_publish(session, limits.PUBLISH_CHECK_S)
     budget = ReplyBudget()
@@ -186,13 +185,10 @@ async def _commit(session: Session, queued: Queued, observed: WatchedKeys) -> Re
         budget = ReplyBudget()  # some plans are already replies
         plans = await _plan_all(session, queued, budget)
         await session.database.watch_retries.check_overdue(session.retry_turn, observed)
-        return await session.database.execute_atomically(plans, observed, session.postponed.clear)
+        return await session.database.execute_atomically(plans, observed)
 
-    assert session.account is not None
     try:
-        replies, refusals = await session.postponed.commit(
-            session.account, lambda: session.quick_runs.commit(plan_and_execute), messages
-        )
+        replies = await session.quick_runs.commit(plan_and_execute)
     except ConditionFailed as error:
         changed = error.changed if isinstance(error, WatchedKeyChanged) else None
         if changed is not None and _may_write_any(session, queued, plans, observed):
@@ -200,13 +196,6 @@ async def _commit(session: Session, queued: Queued, observed: WatchedKeys) -> Re
         return NULL_ARRAY
     except ZkvError as error:
         return reply_to_exec(error, len(plans))
-    if refusals:
-        for at, (kind, request) in enumerate(queued.requests):
-            if _publishes(kind):
-                _, channel, message = request
-                refusal = refusals.get((channel, message))
-                if refusal is not None:
-                    replies[at] = reply_to(refusal)
     for at, reply in enumerate(replies):
         if type(reply) is Action:
             replies[at] = budget.charge(await session.execute(reply), has_written=True)

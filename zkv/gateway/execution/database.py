@@ -292,13 +292,8 @@ class Database:
         except ZkvError as error:
             return reply_to(error)
 
-    async def execute_atomically(
-        self, plans: Sequence[Plan], watched: WatchedKeys = UNWATCHED, on_run: Callable[[], None] = lambda: None
-    ) -> list[Reply]:
-        """Execute plans at one moment. Raises WatchedKeyChanged if a `watched` key has been written by then.
-
-        `on_run` is called before each run of a transaction.
-        """
+    async def execute_atomically(self, plans: Sequence[Plan], watched: WatchedKeys = UNWATCHED) -> list[Reply]:
+        """Execute plans at one moment. Raises WatchedKeyChanged if a `watched` key has been written by then."""
         until_s = now_s() + limits.DEADLINE_S
         keys = {key: None for plan in plans for key in keys_of(plan)}
         if len(keys) > TRANSACTION_KEYS:  # the client would find that out only after much work
@@ -316,7 +311,6 @@ class Database:
             is_batch = False  # it was rejected without effect, as its batch would be
 
         async def run(tx: AsyncTransaction) -> list[Reply]:
-            on_run()
             return await _execute_all(plans, tx)
 
         scripts = (plan.script for plan in plans if type(plan) is TransactionCommand and plan.script)

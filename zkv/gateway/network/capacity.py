@@ -128,6 +128,10 @@ class Connections(Generic[C]):
             if self._total > limits.CONNECTIONS_BYTES:
                 self._make_room()
 
+    def has_spare_memory(self) -> bool:
+        """Return whether a client that does not read may take more memory, without getting a connection aborted."""
+        return self._total <= limits.CONNECTIONS_BYTES * 3 // 4
+
     def _make_room(self) -> None:
         """Abort the largest connections until an eighth is free, so that measuring all of them stays rare.
 

@@ -18,6 +18,7 @@ from zkv.gateway.execution.pacing import allow_extra_time
 from zkv.gateway.failures import NO_AUTH
 from zkv.gateway.network.capacity import TOO_MANY_CLIENTS, Connections
 from zkv.gateway.network.tls import TlsError, TlsStream
+from zkv.gateway.outages.holds import Dropped
 from zkv.gateway.pubsub.lookahead import BEGINS_WITH_CHANGE, Lookahead
 from zkv.gateway.pubsub.pending_changes import Kind
 from zkv.gateway.resp.replies import CommandError, Reply, encode
@@ -34,7 +35,7 @@ _FEW_ARGUMENTS: Final = 100
 
 
 class Connection(asyncio.Protocol):
-    """Feeds a session with requests. Its `Holder` decides which of them are executed after the client has left."""
+    """Feeds a session with requests. Its `Holder` decides how long they wait for the cluster."""
 
     def __init__(
         self, host: Host, connections: Connections[Connection], number: int, tls: ssl.SSLContext | None
@@ -48,6 +49,10 @@ class Connection(asyncio.Protocol):
         self._most_unread = limits.UNAUTHENTICATED_BYTES
         self._is_aborted = self._is_lost = self._is_served = False
         self._arrival: asyncio.Future[None] | None = None
+        self._drain: asyncio.Future[None] | None = None
+        """While the session waits for the client to read, done when that may have changed."""
+        self._is_withholding = False
+        """Whether the output has acknowledgements of subscriptions that other gateways cannot count yet."""
         self._has_input = self._is_closing = False
         self._pause: asyncio.TimerHandle | None = None
         """While the backlog keeps the socket from being read, the next call of `_check_pause`."""
@@ -56,6 +61,8 @@ class Connection(asyncio.Protocol):
         self._is_yielding = False
         self.request_bytes = 0
         self.ended: asyncio.Future[None] = self._loop.create_future()
+        self.lost: asyncio.Future[None] = self._loop.create_future()
+        """Done once the socket is closed."""
         self.session = Session(host, self, number)
         self.lookahead = Lookahead(host.subscriptions.pending, partial(host.subscriptions.names, self.session))
 
@@ -106,9 +113,14 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_lost = True
+        self.lost.set_result(None)
         self.session.holder.on_disconnect()
         self._end()
         self._leave()
+
+    def resume_writing(self) -> None:
+        self._connections.measure(self)
+        self._wake_session()
 
     def begin_turn(self) -> None:
         """Let `next_request` return requests for the length of a turn."""
@@ -161,6 +173,40 @@ class Connection(asyncio.Protocol):
         self.lookahead.begin(kind, names)
         self.lookahead.read(self._parser)
 
+    def end_change(self) -> None:
+        """Let the publishers continue, and withhold the output until other gateways can count the change."""
+        self.lookahead.finish()
+        self._flush()
+        self._is_withholding = True
+
+    def has_input(self) -> bool:
+        """Return whether some input has arrived that the session has not taken."""
+        return bool(self._parser.held_bytes or self.lookahead.held_bytes)
+
+    def is_closing(self) -> bool:
+        """Return whether the gateway has given up the connection. The requests before a bad one are still served."""
+        return self._is_closing and (self._problem is None or self.session.host.holds.is_stopping)
+
+    def must_wait(self) -> bool:
+        """Return whether the session must `wait` before it executes its next command."""
+        if self._is_withholding and not self.lookahead.is_changing:
+            return True
+        return self._is_backed_up()
+
+    async def wait(self) -> None:
+        """Send the output, and wait until the client has read enough of it. Raises Dropped."""
+        await self._release_output()
+        while self._is_backed_up():
+            if self.is_closing():
+                raise Dropped
+            if self._must_read_ahead():
+                self.keep_reading()
+            self._drain = self._loop.create_future()
+            await asyncio.wait([self._drain], timeout=limits.STALL_S)  # other connections may free memory meanwhile
+            self._drain = None
+        if self._is_aborted:
+            raise Dropped
+
     def send(self, reply: Reply) -> None:
         """Send a reply before the gateway next waits for anything."""
         if self._is_aborted:
@@ -206,6 +252,7 @@ class Connection(asyncio.Protocol):
         is_busy = is_executing or session.queued is not None or session.subscriptions
         if is_busy or self._has_logged_in():
             self.close()
+            self._loop.call_later(limits.CLOSING_S, self._abort_unread)
         else:
             session.account = None
             session.login_from_s = now_s()
@@ -249,13 +296,38 @@ class Connection(asyncio.Protocol):
         return self._arrival is not None and self.session.account is not None and self.session.queued is None
 
     def _must_read_ahead(self) -> bool:
-        """Return whether a held command is stalled. The end of its connection comes behind the backlog."""
+        """Return whether to read beyond the backlog.
+
+        A client may send its whole pipeline before it reads a reply. And if a held command is stalled, the end of its
+        connection comes behind the backlog.
+        """
+        if self._is_backed_up():
+            return self._parser.unparsed_bytes <= limits.REQUEST_BYTES and self._connections.has_spare_memory()
         is_stalled = now_s() > self._turn_ends_s + limits.STALL_S
         if not is_stalled or not self.session.holder.is_held:
             return False
         if self.session.account is None:
             return False
         return self._parser.unparsed_bytes <= limits.REQUEST_BYTES
+
+    def _is_backed_up(self) -> bool:
+        """Return whether the client has so many unread replies that it is not served."""
+        unread = self._unread_bytes()
+        if unread <= limits.BACKLOG_BYTES or self._is_subscriber():
+            return False
+        is_still_sending = self._parser.unparsed_bytes > limits.BACKLOG_BYTES  # so it may be unable to read
+        return not is_still_sending or unread > limits.UNREAD_BYTES or not self._connections.has_spare_memory()
+
+    def _is_subscriber(self) -> bool:
+        """Return whether the connection gets messages or changes its subscriptions. Publishers must not wait for it."""
+        return bool(self.session.subscriptions) or self.lookahead.is_active
+
+    async def _release_output(self) -> None:
+        """Write the buffered replies, once other gateways can count the subscriptions that they acknowledge."""
+        if self._is_withholding:
+            await self.session.host.subscriptions.counts.wait_until_stored()
+            self._is_withholding = False
+        self._flush()
 
     def _check_pause(self) -> None:
         """Resume reading if a held command has stalled meanwhile, and otherwise check again later."""
@@ -283,7 +355,12 @@ class Connection(asyncio.Protocol):
         if self._is_lost and self._is_served:
             self._connections.discard(self)
 
+    def _wake_session(self) -> None:
+        if self._drain is not None and not self._drain.done():
+            self._drain.set_result(None)
+
     def _wake(self) -> None:
+        self._wake_session()
         self._has_input = True
         arrival = self._arrival
         self._arrival = None
@@ -291,11 +368,13 @@ class Connection(asyncio.Protocol):
             arrival.set_result(None)
 
     def _flush(self) -> None:
-        """Write the buffered replies, or abort the connection if its client leaves too much unread."""
+        """Write the buffered replies, or abort a subscriber or a stranger that leaves too much unread."""
         if not self._output:
             return
-        if self._unread_bytes() > self._most_unread:
+        if self._unread_bytes() > self._most_unread and (self.session.account is None or self._is_subscriber()):
             self.abort()
+            return
+        if self._is_withholding:
             return
         self.session.traffic.output_bytes += self._output_bytes
         output = self._output
@@ -348,7 +427,7 @@ class Connection(asyncio.Protocol):
 
     async def _serve(self) -> None:
         """Serve the input in turns until the connection ends, and then close it."""
-        allow_extra_time(self.ended.done)  # large transactions may take longer while the client is connected
+        allow_extra_time(self.session.holder.is_unwanted)  # large transactions may take longer
         HAS_LEFT.set(self.ended.done)
         try:
             while not self._is_closing:
@@ -364,19 +443,20 @@ class Connection(asyncio.Protocol):
                 self.begin_turn()
                 await self.session.serve()
                 self._executing_bytes = 0
-                self._flush()
+                await self._release_output()
             if self._problem is not None:
                 self.send(CommandError(f"ERR Protocol error: {self._problem}"))
         except Exception:  # noqa: BLE001 - other connections continue
             _LOG.exception("a command has failed unexpectedly, so its connection is closed")
         finally:
             self.session.holder.close()
+            self._is_withholding = False
             self._flush()
             if self._tls is not None:
                 self._end_tls(self._tls)
             self.close()
             if not self._is_lost and not self._transport.is_closing():
-                if self._transport.get_write_buffer_size():  # a close waits until the client has read everything
+                if self.session.account is None:  # a close waits until the client has read everything
                     self._loop.call_later(limits.CLOSING_S, self._abort_unread)
                 self._transport.close()
             self._is_served = True

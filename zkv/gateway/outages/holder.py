@@ -1,4 +1,4 @@
-"""Hold the commands of one connection during an outage, and drop them when its client has left (SAFETY 69).
+"""Hold the commands of one connection during an outage, and drop those of a client that has left in one (SAFETY 69).
 
 A held command takes effect at most once, and before the later commands of its connection:
 
@@ -10,90 +10,75 @@ A held command takes effect at most once, and before the later commands of its c
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from enum import Enum, auto
+from collections.abc import Awaitable, Callable
 from itertools import takewhile
-from typing import Final
+from typing import Final, NoReturn, Protocol
 
-from zkv.client.for_gateway import has_silent_primary, longest_wait_s
 from zkv.errors import TimedOut
 from zkv.gateway import limits
 from zkv.gateway.execution.database import Database
 from zkv.gateway.execution.plans import Action, KeyCommand, Plan
 from zkv.gateway.failures import is_lost_result, outage_of
-from zkv.gateway.outages.holds import TICK_S, Dropped, Holds
-from zkv.gateway.outages.resends import OpenWrites
-from zkv.gateway.outages.task_queues import has_queue_key, sender_of
+from zkv.gateway.outages.holds import Dropped, Holds
+from zkv.gateway.outages.resends import OpenWrites, may_conflict
 from zkv.gateway.resp.replies import Reply
-from zkv.gateway.resp.requests import Request
-from zkv.gateway.table import Command
 from zkv.runtime.clock import now_s
 
 RETRY_PAUSE_S: Final = 0.25
 """The pause before a held command is run again."""
+TICK_S: Final = 0.02
+"""The pause between two checks of a command whose connection has ended."""
 
 
-class State(Enum):
-    """What the gateway still does for a client. A connection only moves down this list, and may skip states."""
+class Input(Protocol):
+    """What a holder needs of its connection."""
 
-    CONNECTED = auto()
-    """Commands are executed, and may be held."""
-    FINISHING = auto()
-    """The input has ended after little or no wait, as that of `nc` does. It is executed until it meets an outage."""
-    LEFT = auto()
-    """The client has given up. No command begins, but the current one may have to finish its steps or undo them."""
-    CLOSED = auto()
-    """The last command has ended, or has been cancelled."""
+    ended: asyncio.Future[None]
+    """Done once the client can send nothing more."""
+
+    def has_input(self) -> bool: ...
+    def is_closing(self) -> bool: ...
 
 
 class Holder:
     """Decides how long the commands of one connection wait. `database` returns the selected one, if there is any."""
 
-    def __init__(self, holds: Holds, ended: asyncio.Future[None], database: Callable[[], Database | None]) -> None:
+    def __init__(self, holds: Holds, peer: Input, database: Callable[[], Database | None]) -> None:
         self._holds = holds
-        self._ended = ended
+        self._peer = peer
+        self._ended = peer.ended
         self._database = database
-        self.state = State.CONNECTED
-        self.is_worker = False
-        """Whether the connection has sent a command that only a worker sends, or the mode is "always"."""
-        self.is_held = False
-        """Whether the commands that are now being served wait for the end of an outage."""
+        self.is_closed = False
+        """Whether the last command has ended, or has been cancelled."""
+        self.may_have_timed_out = False
+        """Whether the client was waiting for a reply when it closed its side. It may also have finished sending."""
         self.writes = OpenWrites(holds.abandoned)
         self.task: asyncio.Task[object] | None = None
         """The task of the connection while it serves commands."""
         self._plan: Plan = None
         self._is_exec = False
+        self._is_executing = False
         self._began_s = self._input_s = 0.0
         self._is_delayed = False
         """Whether the next plan has been waiting for the writes of other clients."""
-        self._input_tick = 0
-        ended.add_done_callback(self._on_end)
+        self._ended.add_done_callback(lambda _: self._supervise())
 
-    def must_hold(self, command: Command, request: Request, has_account: bool) -> bool:
-        """Return whether a command is held even if it does not block, and note whether it marks a worker."""
-        if self._holds.mode != "auto":
-            self.is_worker = self._holds.mode == "always"
-        elif not has_account:
-            return False
-        elif not self.is_worker:
-            sender = sender_of(command, request)
-            if sender:
-                self.is_worker = sender == "worker"
-                return True
-        return self.is_worker
+    @property
+    def is_held(self) -> bool:
+        """Whether commands wait for the end of an outage."""
+        return self._holds.mode == "always"
 
-    def must_hold_any_get(self, keys: Sequence[bytes]) -> bool:
-        """Return whether `must_hold` is true for a GET of any of these keys. A GET never marks a worker."""
-        if self._holds.mode != "auto":
-            return self._holds.mode == "always"
-        return self.is_worker or has_queue_key(keys)
+    def is_unwanted(self) -> bool:
+        """Return whether a slow command should end, because its client may repeat it or the gateway is stopping."""
+        return self.may_have_timed_out or self._holds.is_stopping
 
     def begin(self, plan: Plan = None, *, is_exec: bool = False) -> None:
-        """Note that a plan begins, or without one a batch of calls. Raises Dropped if the client has left."""
-        if self.state in (State.LEFT, State.CLOSED):
+        """Note that a plan begins, or without one a batch of calls. Raises Dropped if an earlier one was dropped."""
+        if self.is_closed:
             raise Dropped
         self._plan = plan
         self._is_exec = is_exec
+        self._is_executing = True
         if not self._is_delayed:
             self._began_s = now_s()
         self._is_delayed = False
@@ -103,17 +88,30 @@ class Holder:
         self.begin()
         self._is_delayed = True
 
+    def pause(self) -> None:
+        """Note that nothing waits for the cluster until the next `begin`."""
+        self._is_executing = False
+
     async def wait_for_finishing(self) -> None:
         """Let clients that may have timed out finish first. Each waits only for older ones, so there is no cycle."""
-        older = takewhile(lambda task: task is not self.task, self._holds.finishing)
-        tasks = [task for task in older if not task.done() and self._holds.finishing[task] is self._database()]
+        older = takewhile(lambda other: other is not self, self._holds.finishing)
+        tasks = [other.task for other in older if other.task is not None and self._must_follow(other)]
         if tasks:
             self.begin_delay()
             with self.writes.without_effect():
                 await asyncio.wait(tasks, timeout=limits.DEADLINE_S)
 
-    async def hold(self, execute: Callable[[], Awaitable[Reply]], is_blocking: bool) -> Reply:
-        """Execute the current plan, and again for as long as an outage keeps it from any effect. Raises Dropped."""
+    def _must_follow(self, other: Holder) -> bool:
+        """Return whether the commands that another connection has left could overwrite the current writes."""
+        if other._database() is not self._database():
+            return False
+        return other._peer.has_input() or may_conflict(other.writes.unfinished(), self.writes.running)
+
+    async def hold(self, execute: Callable[[], Awaitable[Reply]]) -> Reply:
+        """Execute the current plan, and again for as long as an outage keeps it from any effect.
+
+        A hold that fails raises Dropped, because workers exit on an error, but most can connect again.
+        """
         timeouts = 0
         until_s = None
         while True:
@@ -123,88 +121,75 @@ class Holder:
             if outage is None:
                 return reply
             if outage.outcome_unknown:
-                return self.fail(reply, is_blocking)
-            if isinstance(outage, TimedOut) and self._was_too_slow(outage, run_from_s):
+                self.drop()
+            was_too_slow = isinstance(outage, TimedOut) and self._was_too_slow(outage, run_from_s)
+            if was_too_slow:
                 timeouts += 1
             if timeouts >= limits.HELD_TIMEOUTS:
                 return reply
             until_s = until_s or now_s() + limits.HOLD_S
-            if now_s() >= until_s:
-                return self.fail(reply, is_blocking)
             with self.writes.without_effect():
-                await asyncio.wait([self._ended], timeout=RETRY_PAUSE_S)
-                if self._ended.done():
-                    self._leave()
-                    raise Dropped
+                if now_s() >= until_s:
+                    self.drop()
+                await asyncio.sleep(RETRY_PAUSE_S)
+                if self._peer.is_closing():
+                    self.drop()
+                if self._ended.done() and self._is_overdue() and (self.is_unwanted() or not was_too_slow):
+                    self.drop()
 
-    def fail(self, reply: Reply, is_blocking: bool = False) -> Reply:
-        """Return the error that ends a hold, or raise Dropped. Workers exit on an error, but most can connect again."""
-        if self._ended.done():
-            self._leave()
-        if self.is_worker or is_blocking:
-            raise Dropped
-        return reply
+    def drop(self) -> NoReturn:
+        """Give up the current command without a reply. Raises Dropped."""
+        self.writes.abandon()
+        raise Dropped
 
     def on_input(self) -> None:
         """Note that the client has sent something."""
-        self._input_tick = self._holds.ticks.mark()
         self._input_s = now_s()
 
     def on_disconnect(self) -> None:
-        """Note that the client has closed its side. If it was waiting for a reply, it has given up."""
+        """Note that the client has closed its side. Its input is still executed."""
         if self.task is None or self._ended.done():
             return
-        if now_s() >= self._began_s + limits.PATIENCE_S and self._holds.ticks.is_old(self._input_tick):
-            self._leave()
+        if now_s() >= max(self._began_s, self._input_s) + limits.SHORTEST_TIMEOUT_S:
+            self.may_have_timed_out = True
+            self._holds.finishing[self] = None
+            self._ended.get_loop().call_later(limits.DEADLINE_S, self._holds.finishing.pop, self)
             self._drop_if_due()
-        elif self.is_held and now_s() >= max(self._began_s, self._input_s) + limits.SHORTEST_TIMEOUT_S:
-            self._holds.finishing[self.task] = self._database()
-            self._ended.get_loop().call_later(limits.DEADLINE_S, self._holds.finishing.pop, self.task)
 
     def close(self) -> None:
         """Note that the connection executes nothing more."""
-        self.state = State.CLOSED
-
-    def _on_end(self, _: object) -> None:
-        if self.state is State.CONNECTED:
-            self.state = State.FINISHING
-        self._supervise()
+        self.is_closed = True
 
     def _supervise(self) -> None:
         """Check the current command at each tick, until the connection has been served."""
-        if self.state is not State.CLOSED:
+        if not self.is_closed:
             self._drop_if_due()
             self._ended.get_loop().call_later(TICK_S, self._supervise)
 
     def _drop_if_due(self) -> None:
-        if self.task is not None and self._must_drop():
-            self._leave()
+        if self.task is not None and self._is_overdue() and self._must_drop():
+            self.writes.abandon()
             self.close()
             self.task.cancel()
 
-    def _leave(self) -> None:
-        self.state = State.LEFT
-        self.writes.abandon(self.is_worker)
+    def _is_overdue(self) -> bool:
+        return self._is_executing and now_s() >= self._began_s + limits.DEADLINE_S
 
     def _must_drop(self) -> bool:
+        """Return whether an overdue command is dropped, now that its client can send nothing more."""
         plan = self._plan
         database = self._database()
-        waited_s = now_s() - self._began_s
-        is_overdue = waited_s >= limits.DEADLINE_S
         if type(plan) is Action and plan.outlives_client:
-            return self._holds.is_stopping and self.is_held and is_overdue
-        if self.state is State.FINISHING:
-            if not self.is_held:  # it ends by itself, with an error that the client may still read
-                return False
-            if not is_overdue:
-                return waited_s >= limits.STALL_S and database is not None and has_silent_primary(database.client)
-        if self._is_exec or database is None:
+            return self._holds.is_stopping and self.is_held
+        if not self.is_held and not self.may_have_timed_out:
+            return False  # it ends by itself, with an error that the client may still read
+        if database is None or database.check_stall():
             return True
+        if not self.is_unwanted():  # the cluster is only busy
+            return False
         may_have_steps = type(plan) is Action or getattr(plan, "alone", None) is not None
-        if not may_have_steps:
-            return True
         # A long flush or trim is not left half done while its requests are being answered.
-        return database.check_stall() or longest_wait_s(database.client) > max(waited_s / 2, limits.PATIENCE_S)
+        return self._is_exec or not may_have_steps
 
     def _was_too_slow(self, error: TimedOut, run_from_s: float) -> bool:
         """Return whether a run has used up its time although the cluster was answering."""

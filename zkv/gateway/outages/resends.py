@@ -1,28 +1,20 @@
 """Recognize a write that a client sends again after its own timeout, while the gateway was holding the first copy.
 
-The first copy may wait at a paused node, and take effect when the outage ends. The second copy therefore gets UNKNOWN
-and is not executed. The protocol of Redis has no ids for commands, so a copy is the same command from the same address
-shortly afterwards. If another client has sent it, that client gets UNKNOWN instead, which is never a wrong reply.
-
-A worker exits on UNKNOWN, and its library expects to repeat commands, as with Redis. Its copy is executed, but stays in
-the gateway until its keys can be written. Otherwise each of its timeouts would leave another copy at a node.
+The protocol of Redis has no ids for commands, so a copy is the same command from the same address shortly afterwards.
+It is executed, as by Redis, but stays in the gateway until its keys can be written. Otherwise each timeout of a client
+would leave another copy at a paused node, and all would take effect when the outage ends.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from zkv.gateway import limits
+from zkv.gateway import limits, table
 from zkv.gateway.execution.plans import Plan
 from zkv.gateway.resp.requests import Request
-
-RESENT: Final = (
-    "UNKNOWN the command may or may not have been executed: the same command was waiting for the cluster when its "
-    "client disconnected, so it is not executed again"
-)
 
 
 class Write(NamedTuple):
@@ -32,9 +24,33 @@ class Write(NamedTuple):
     database: int
     requests: Sequence[Request]
 
-    def fingerprint(self, is_worker: bool) -> Hashable:
+    def fingerprint(self) -> Hashable:
         """Return what it shares with its copies, without keeping its arguments."""
-        return self.address.rpartition(":")[0], self.database, is_worker, hash(tuple(map(tuple, self.requests)))
+        return self.address.rpartition(":")[0], self.database, hash(tuple(map(tuple, self.requests)))
+
+
+def may_conflict(first: Iterable[Write], second: Iterable[Write]) -> bool:
+    """Return whether two groups of writes may use the same key."""
+    first_names = _names_in(first)
+    second_names = _names_in(second)
+    if first_names is None or second_names is None:
+        return first_names != set() and second_names != set()
+    return not first_names.isdisjoint(second_names)
+
+
+def _names_in(writes: Iterable[Write]) -> set[bytes] | None:
+    """Return the keys that writes use, or None if they may use any, as a script or a flush does."""
+    names: set[bytes] = set()
+    for write in writes:
+        for request in write.requests:
+            command = table.find(request)
+            if command.keys == table.NO_KEYS or command.name == "sort":  # its options can name further keys
+                return None
+            first, last, step = command.keys
+            names.update(request[first : last + 1 or None : step])
+            if command.name.endswith("store"):  # its sources follow their number
+                names.update(request[first:])
+    return names
 
 
 class AbandonedWrites:
@@ -44,9 +60,9 @@ class AbandonedWrites:
         self.expiries: dict[Hashable, list[asyncio.TimerHandle]] = {}
         """Fingerprint -> a timer for each such write, oldest first. Read-only for other classes."""
 
-    def add(self, write: Hashable, within_s: float) -> None:
+    def add(self, write: Hashable) -> None:
         """Expect one copy of a write."""
-        timer = asyncio.get_running_loop().call_later(within_s, self.take, write)
+        timer = asyncio.get_running_loop().call_later(limits.RESEND_S, self.take, write)
         self.expiries.setdefault(write, []).append(timer)
 
     def take(self, write: Hashable) -> bool:
@@ -61,18 +77,17 @@ class AbandonedWrites:
 
 
 class OpenWrites:
-    """The held writes of one connection that its client will send again if it gives up."""
+    """The writes of one connection that its client may send again if it gives up."""
 
     def __init__(self, abandoned: AbandonedWrites) -> None:
         self._abandoned = abandoned
         self.planned: list[tuple[Plan, Write]] = []
         self.running: list[Write] = []
-        self.copies: list[Write] = []
-        """The writes of the current pipeline that were refused as copies."""
+        self._may_have_effect = True
 
-    def is_copy(self, write: Write, is_worker: bool) -> bool:
+    def is_copy(self, write: Write) -> bool:
         """Return whether a write repeats an abandoned one, which is then forgotten."""
-        return bool(self._abandoned.expiries) and self._abandoned.take(write.fingerprint(is_worker))
+        return bool(self._abandoned.expiries) and self._abandoned.take(write.fingerprint())
 
     def begin(self, following: Plan) -> None:
         """Note that the planned writes begin, except that of the plan which follows their run."""
@@ -87,16 +102,17 @@ class OpenWrites:
     @contextmanager
     def without_effect(self) -> Iterator[None]:
         """Expect no copy of a single write if its client leaves within the block."""
-        running = self.running
-        if len(running) <= 1:
-            self.running = []
+        self._may_have_effect = len(self.running) > 1
         yield
-        self.running = running
+        self._may_have_effect = True
 
-    def abandon(self, is_worker: bool) -> None:
+    def unfinished(self) -> list[Write]:
+        """Return the writes that have been parsed and not answered."""
+        return [*self.running, *(write for _, write in self.planned)]
+
+    def abandon(self) -> None:
         """Expect a copy of each write that may have an effect."""
-        within_s = limits.WORKER_RESEND_S if is_worker else limits.RESEND_S
-        for write in self.running + self.copies:
-            self._abandoned.add(write.fingerprint(is_worker), within_s)
+        if self._may_have_effect:
+            for write in self.running:
+                self._abandoned.add(write.fingerprint())
         self.running = []
-        self.copies = []

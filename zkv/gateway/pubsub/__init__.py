@@ -3,6 +3,5 @@
 subscriptions       who is subscribed to what, and the delivery of messages
 pending_changes     makes a PUBLISH wait for the earlier changes of its channel's subscriptions
 lookahead           finds these changes in the input of a connection
-postponed_messages  publishes after a commit the messages that do not fit into its transaction
 subscriber_counts   shares the numbers of subscribers with the other gateways
 """

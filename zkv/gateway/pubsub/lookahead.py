@@ -46,9 +46,30 @@ class Lookahead:
         self.is_active = False
         """Whether requests must be taken from here, and new input must be passed to `read`."""
         self.held_bytes = 0
+        self._taken = 0
+        """The number of the current request. One that has not been parsed early counts when it begins a change."""
+        self.caught_up_with = 0
+        """The number of the last request before whose arrival all published messages have been delivered."""
+
+    @property
+    def arrived(self) -> int:
+        """The number of the last parsed request."""
+        return self._taken + len(self._parsed)
+
+    @property
+    def is_caught_up(self) -> bool:
+        """Whether all messages from before the arrival of the current change have been delivered."""
+        return self._taken <= self.caught_up_with
+
+    @property
+    def is_changing(self) -> bool:
+        """Whether the current request is a pending change."""
+        return self._current is not None
 
     def begin(self, kind: Kind, names: Sequence[bytes]) -> None:
         """Note that the session executes a change. Without `names`, that removes all subscriptions of a kind."""
+        if not self.is_active:
+            self._taken += 1
         self.is_active = True
         if self._current is None:
             self._current = self._announce(kind, names)
@@ -79,6 +100,7 @@ class Lookahead:
             self.is_active = False
             return None
         parsed = self._parsed.popleft()
+        self._taken += 1
         self._current = parsed.change
         self.held_bytes -= parsed.held_bytes
         if self._is_blocked and not self._parsed:

@@ -6,10 +6,11 @@ when the command arrived. A subscriber therefore gets no message from before its
 UNSUBSCRIBE. If the follower cannot continue without a gap, its subscribers are disconnected. A later PUBLISH on this
 gateway waits for the change (see `pending_changes`).
 
-An EXEC or a script adds its messages to the stream within its own transaction (but see `postponed_messages`).
+An EXEC or a script adds its messages to the stream within its own transaction.
 
 A change takes effect here first, is then shared with the other gateways, and is acknowledged last. A client that has
 counted a subscriber can therefore publish to it, and a subscriber that has its acknowledgement is counted everywhere.
+The changes that a connection has sent together share both waits, for the follower and for the other gateways.
 """
 
 from __future__ import annotations
@@ -103,15 +104,10 @@ class _Subscriber:
         self.on_end = on_end
         self.user = session.account.user if session.account else None
         self.names: dict[Kind, dict[bytes, None]] = {kind: {} for kind in KINDS}
-        self.held: list[Push] | None = None
-        """While a change is being shared, its acknowledgements and the messages that must not overtake them."""
 
     def send(self, push: Push) -> None:
-        """Send a message or an acknowledgement, or hold it back."""
-        if self.held is None:
-            self.session.peer.send(push)
-        else:
-            self.held.append(push)
+        """Send a message or an acknowledgement."""
+        self.session.peer.send(push)
 
     def count(self, kind: Kind) -> int:
         """Return the number with which a change is acknowledged."""
@@ -183,12 +179,11 @@ class Subscriptions:
         async with self._caught_up(session) as feed:
             self._check_room(session, kind, names)
             subscriber = self._subscribers.get(session) or self._admit(session, feed)
-            subscriber.held = []
+            session.peer.end_change()
             for name in names:
                 if name not in subscriber.names[kind]:
                     self._add(subscriber, kind, name, patterns.get(name))
                 subscriber.send(Push([kind.letter + b"subscribe", name, subscriber.count(kind)]))
-        await self._acknowledge(subscriber)
 
     async def unsubscribe(self, session: Listener, kind: Kind, names: Sequence[bytes]) -> None:
         """Remove some subscriptions, or without `names` all of one kind. Raises ZkvError, and removes none then."""
@@ -203,25 +198,13 @@ class Subscriptions:
             for name in chosen:
                 session.peer.send(Push([kind.letter + b"unsubscribe", name, 0]))
             return
-        subscriber.held = []
+        session.peer.end_change()
         for name in chosen:
             if name is not None and name in subscriber.names[kind]:
                 self._remove(subscriber, kind, name)
             subscriber.send(Push([kind.letter + b"unsubscribe", name, subscriber.count(kind)]))
         if not session.subscriptions:
             self.end(session)
-        await self._acknowledge(subscriber)
-
-    async def _acknowledge(self, subscriber: _Subscriber) -> None:
-        """Let the publishers continue, and send what has been held back once other gateways can count the change."""
-        subscriber.session.peer.lookahead.finish()
-        try:
-            await self.counts.wait_until_stored()
-        finally:
-            held = subscriber.held or ()
-            subscriber.held = None
-            for push in held:
-                subscriber.send(push)
 
     def end(self, session: Listener) -> None:
         """Remove all subscriptions of a session at once, without acknowledgements."""
@@ -297,6 +280,11 @@ class Subscriptions:
     @asynccontextmanager
     async def _caught_up(self, session: Listener) -> AsyncIterator[_Feed]:
         """Yield the feed of a session's account, once it has delivered all that has been published so far."""
+        lookahead = session.peer.lookahead
+        if lookahead.is_caught_up and session in self._subscribers:
+            yield self._subscribers[session].feed
+            return
+        arrived = lookahead.arrived
         account = session.account
         assert account is not None
         stream = message_stream(account.database().client)
@@ -310,6 +298,7 @@ class Subscriptions:
                 feed = self._feeds[account]
                 feed.users += 1
                 await feed.catch_up(stream)
+            lookahead.caught_up_with = arrived
             yield feed
         except TimeoutError:
             raise TimedOut("earlier messages could not be delivered in time", outcome_unknown=False) from None

@@ -32,6 +32,7 @@ from zkv.launcher.files.links import check_not_shared
 from zkv.launcher.files.privacy import DATA_ENTRIES, make_private
 from zkv.launcher.files.spec_recovery import rebuild_spec_fields, traits_of
 from zkv.launcher.spec import MANAGER, Autoscale, ClusterSpec, NodeTraits
+from zkv.migrations.launchers import current_options
 from zkv.migrations.plans import convert_plan, current_plan, without_stray_nodes
 from zkv.runtime.files.format_version import check_version
 from zkv.runtime.files.origin import is_copied, origin_of
@@ -110,7 +111,7 @@ def previous_cluster(data_dir: str) -> dict[str, Any] | None:
                 options["shard_map"] = _relocated(options["shard_map"], stored, directory)
             if previous["secret"]:
                 previous["secret"] = _relocated(stored["secret"], stored, directory)
-            previous |= {"options": options, "is_copy": is_copied(stored["origin"], directory)}
+            previous |= {"options": current_options(options), "is_copy": is_copied(stored["origin"], directory)}
     except (ValueError, TypeError, LookupError, AttributeError):
         if not found:
             return None

@@ -165,9 +165,9 @@ def test_resume_keeps_the_namespace_of_the_gateway_even_while_that_is_off(tmp_pa
 
 def test_resume_keeps_the_hold_mode_until_another_is_given(tmp_path):
     data = str(store(tmp_path, gateway=True, gateway_hold="always"))
-    kept, changed = (resume(Options(gateway_hold=mode), previous_cluster(data), data, 0) for mode in (None, "auto"))
+    kept, changed = (resume(Options(gateway_hold=mode), previous_cluster(data), data, 0) for mode in (None, "never"))
     assert (kept.fields["gateway_hold"], kept.kept) == ("always", ["--gateway", "--gateway-hold always"])
-    assert (changed.fields["gateway_hold"], changed.kept) == ("auto", [])
+    assert (changed.fields["gateway_hold"], changed.kept) == ("never", [])
 
 
 @pytest.mark.parametrize(("had_gateway", "name", "notes"), [(True, "{a}", 1), (True, "redis", 0), (False, "{a}", 0)])
@@ -247,3 +247,11 @@ def test_add_of_several_nodes_reports_those_that_started_despite_a_failure():
     with pytest.raises(LaunchError) as failed:
         nodes.add(2)
     assert [node["name"] for node in failed.value.nodes] == ["server3"]
+
+
+def test_plan_with_the_removed_mode_of_holding_gets_the_default(tmp_path):
+    data = store(tmp_path, gateway=True, gateway_hold="never")
+    plan = data / "plan.json"
+    plan.write_text(plan.read_text().replace('"never"', '"auto"'))
+    resumed = resume(Options(), previous_cluster(str(data)), str(data), 0)
+    assert (resumed.fields.get("gateway_hold"), resumed.kept) == (None, ["--gateway"])
