@@ -20,7 +20,6 @@ NAVIGATION: Final = {
             "docs/tutorial",
             "docs/guide/application",
             "docs/guarantees",
-            "docs/known-problems",
             "docs/comparison",
             "examples/README",
         ],
