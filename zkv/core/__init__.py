@@ -30,7 +30,7 @@ time.
     quotas       the quota and the eviction policy of each namespace
     keys         the stored form of tuple keys and internal keys
     gateway_keys  the keys under which gateways keep their own data
-    library_keys  the keys of other libraries that may exceed quotas, or are never evicted
+    key_rules    the exemptions that keys can have from quotas and eviction
     columns      selecting and inspecting the items of a batch in bulk
     prefix_tree  finding the prefixes of keys among many
     key_names    stored keys as their users wrote them

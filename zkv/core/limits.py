@@ -215,3 +215,8 @@ TABLE: Final = (
     Limit("Events of a watched prefix that a node keeps beyond its watch history", PINNED_EVENTS, "", "WatchLost"),
     Limit("File descriptors reserved for other uses", RESERVED_DESCRIPTORS, "", "the newest connection is closed"),
 )
+
+WHOLE_EXCESS: Final = 1.0
+"""The part of the room beyond a full quota or node that the records of workers may use."""
+HALF_EXCESS: Final = 0.5
+"""For keys that accumulate as jobs run. They must leave room to record a popped job, which would otherwise be lost."""

@@ -10,6 +10,7 @@ time.
     transport/      sockets, authentication and name resolution, shared by all processes
     files/          atomic writes, file locks and format versions
     logs/           the levels and formats of logs
+    library_keys    the keys of other libraries that may exceed quotas, or are never evicted
     clock           the monotonic clock for leases and deadlines
     timers          asyncio timers that fire even while a test has frozen the time
     randomness      random numbers that do not depend on the seed of the program

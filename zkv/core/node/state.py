@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from zkv.core import cluster_version
+from zkv.core.key_rules import NO_EXEMPTIONS, KeyRules
 from zkv.core.node.access.node_users import NodeUsers
 from zkv.core.node.cache_leases import CacheLeases
 from zkv.core.node.cluster_clock import ClusterClock
@@ -38,9 +39,11 @@ class NodeState(NodeContext):
         limit_bytes: int | None = None,
         *,
         has_wal: bool = False,
+        key_rules: KeyRules = NO_EXEMPTIONS,
     ) -> None:
         super().__init__(name, boot, settings, shard_map)
         self._limit_bytes = limit_bytes
+        self.key_rules = key_rules
         self.cluster_version = cluster_version.UNKNOWN
         """The highest version that a manager of this cluster has told this node or an earlier process with its WAL."""
         self.is_stopping = False

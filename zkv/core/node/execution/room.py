@@ -19,7 +19,7 @@ from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from zkv.core.keys import internal_key, split_internal
-from zkv.core.library_keys import WHOLE_EXCESS
+from zkv.core.limits import WHOLE_EXCESS
 from zkv.core.node.execution.staging import Failed, Row, Staging
 from zkv.core.node.memory.evictable import MAX_EXAMINED
 from zkv.core.node.memory.memory_limit import WAITS_FOR_ROOM, MemoryLimit

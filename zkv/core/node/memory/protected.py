@@ -10,8 +10,8 @@ from typing import Final
 
 from zkv.core import namespaces
 from zkv.core.gateway_keys import SCRIPTS_SHARE, is_pubsub, is_script
+from zkv.core.key_rules import KeyRules
 from zkv.core.keys import PARTITION_TYPES, member_prefix
-from zkv.core.library_keys import is_never_evicted
 from zkv.core.node.collections.pubsub_room import least_limit_bytes
 from zkv.core.node.entries import StoredEntry, pack_entry, unpack_entry
 from zkv.core.node.state import NodeState
@@ -36,13 +36,13 @@ quota. Stored or loaded scripts may exceed the limit of the gateways, and could 
 """
 
 
-def has_protected_name(key: Key) -> bool:
+def has_protected_name(key: Key, rules: KeyRules) -> bool:
     """Return whether a stored key is a lock, a claim to compute a cached value, published messages, or the like."""
     name = namespaces.split(key)[1]
     if not isinstance(name, str):
         return is_pubsub(key) or name.startswith(STOP_COUNT_PREFIXES)
     is_claim = name.startswith("zkv:cached:") and name.endswith(":claim")
-    return is_claim or name.startswith(PROTECTED_PREFIXES) or is_never_evicted(name)
+    return is_claim or name.startswith(PROTECTED_PREFIXES) or rules.is_never_evicted(name)
 
 
 class ProtectedKeys:
@@ -75,7 +75,7 @@ class ProtectedKeys:
     def includes(self, shard: int, key: Key) -> bool:
         """Return whether an existing key must not be evicted."""
         store = self._state.storage.store
-        if has_protected_name(key) or self._state.storage.renewals.expiry_of(shard, key):
+        if has_protected_name(key, self._state.key_rules) or self._state.storage.renewals.expiry_of(shard, key):
             return True
         if shard in store.script_bytes and is_script(key):
             return store.script_bytes[shard] <= PROTECTED_SCRIPTS_SHARE * least_limit_bytes(self._state, key)

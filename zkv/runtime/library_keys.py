@@ -1,6 +1,7 @@
 """The names of other libraries' keys that may exceed a quota, or are never evicted.
 
 Only its name tells a worker's record of a job from a producer's new job: arq, for example, writes both with PSETEX.
+This module is the `zkv.core.key_rules.KeyRules` of every node.
 """
 
 from __future__ import annotations
@@ -9,10 +10,7 @@ import re
 from typing import Final, NamedTuple
 
 from zkv.core import namespaces
-
-WHOLE_EXCESS: Final = 1.0
-HALF_EXCESS: Final = 0.5
-"""For keys that accumulate as jobs run. They must leave room to record a popped job, which would otherwise be lost."""
+from zkv.core.limits import HALF_EXCESS, WHOLE_EXCESS
 
 
 class LibraryKey(NamedTuple):

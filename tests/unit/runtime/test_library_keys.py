@@ -2,8 +2,9 @@
 
 import pytest
 
-from zkv.core.library_keys import HALF_EXCESS, WHOLE_EXCESS, excess_of
+from zkv.core.limits import HALF_EXCESS, WHOLE_EXCESS
 from zkv.core.namespaces import prefix_of
+from zkv.runtime.library_keys import excess_of
 
 
 @pytest.mark.parametrize(
