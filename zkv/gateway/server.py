@@ -27,7 +27,8 @@ from zkv.gateway.network.capacity import Connections
 from zkv.gateway.network.certificates import Certificate, tls_context
 from zkv.gateway.network.connection import Connection
 from zkv.gateway.network.listener import Listener
-from zkv.gateway.outages.holds import HoldMode, Holds
+from zkv.gateway.outages.holder import Holds
+from zkv.gateway.outages.holds import HoldMode
 from zkv.gateway.pubsub.subscriptions import Subscriptions
 from zkv.gateway.session import Session
 from zkv.runtime.clock import now_s

@@ -28,8 +28,8 @@ from zkv.gateway.lua.store import ScriptStore
 from zkv.gateway.monitoring.statistics import Statistics
 from zkv.gateway.monitoring.traffic import Call, Traffic
 from zkv.gateway.outages.failed_watches import proof_of_duplicate
-from zkv.gateway.outages.holder import Holder, can_repeat
-from zkv.gateway.outages.holds import Dropped, Holds
+from zkv.gateway.outages.holder import Holder, Holds, can_repeat
+from zkv.gateway.outages.holds import Dropped
 from zkv.gateway.outages.resends import Write
 from zkv.gateway.pubsub.subscriptions import Subscriptions
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply, Several, Status

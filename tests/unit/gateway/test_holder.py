@@ -5,8 +5,7 @@ from types import SimpleNamespace
 
 from zkv.gateway import limits
 from zkv.gateway.outages import holder as holder_module
-from zkv.gateway.outages.holder import Holder
-from zkv.gateway.outages.holds import Holds
+from zkv.gateway.outages.holder import Holder, Holds
 
 
 def test_finishing_client_is_dropped_at_the_deadline_although_it_has_waited_for_another(monkeypatch):

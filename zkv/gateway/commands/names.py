@@ -50,5 +50,5 @@ def all_sought(session: Session, arguments: Iterable[bytes]) -> list[Name]:
 
 def sought(session: Session, argument: bytes) -> Name:
     """Return `by_text` for one argument of a command."""
-    (name,) = by_text(session.database.client, (stored(argument),))
+    name: Name = by_text(session.database.client, (stored(argument),))[0]
     return name

@@ -19,8 +19,8 @@ from zkv.gateway import limits
 from zkv.gateway.execution.database import Database
 from zkv.gateway.execution.plans import Action, KeyCommand, Plan
 from zkv.gateway.failures import is_lost_result, outage_of
-from zkv.gateway.outages.holds import Dropped, Holds
-from zkv.gateway.outages.resends import OpenWrites, may_conflict
+from zkv.gateway.outages.holds import Dropped, HoldMode
+from zkv.gateway.outages.resends import AbandonedWrites, OpenWrites, may_conflict
 from zkv.gateway.resp.replies import Reply
 from zkv.runtime.clock import now_s
 
@@ -38,6 +38,18 @@ class Input(Protocol):
 
     def has_input(self) -> bool: ...
     def is_closing(self) -> bool: ...
+
+
+class Holds:
+    """The state of holding that all connections of a gateway share."""
+
+    def __init__(self, mode: HoldMode) -> None:
+        self.mode = mode
+        self.is_stopping = False
+        """Whether the gateway is shutting down, so that no command may wait any longer."""
+        self.abandoned = AbandonedWrites()
+        self.finishing: dict[Holder, None] = {}
+        """The connections whose clients may just have timed out, oldest first."""
 
 
 class Holder:
