@@ -47,7 +47,7 @@ from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.protocol.messages import Announcement, Join, read
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Delta, Member, Shard, ShardMap, shard_of
-from zkv.runtime import library_keys
+from zkv.runtime.library_keys import LIBRARY_RULES
 
 __all__ = ["S2", "S3", "T2", "Ask", "Bench", "S", "T"]
 
@@ -106,7 +106,7 @@ class Bench:
         """Start a node and send it a WELCOME. The name N' denotes the second boot of node N."""
         boot = LOW + ord(pid[0]) + 256 * pid.count("'")
         self.boots[boot] = pid
-        self._add(pid, Node(pid[0], boot, f"tcp://{pid}:1", key_rules=library_keys))
+        self._add(pid, Node(pid[0], boot, f"tcp://{pid}:1", key_rules=LIBRARY_RULES))
         self._send(Frame("M", pid, MANAGER, self._welcome(self.clock_ms(pid))))
         self.settle()
 

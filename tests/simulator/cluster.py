@@ -51,7 +51,7 @@ from zkv.core.protocol.addresses import MANAGER, PUBLISH, DirectRoute
 from zkv.core.protocol.messages import Admin, Dead, Request, WritesPart, encode
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, ShardMap, shard_of
-from zkv.runtime import library_keys
+from zkv.runtime.library_keys import LIBRARY_RULES
 
 EXIT_REPORT_MS: Final = (1.0, 30.0)
 """Range of the delay with which a supervisor reports that a node has exited."""
@@ -251,7 +251,7 @@ class SimCluster:
         """Return the core for a new node process, connected to the checks."""
         has_wal = self.drives is not None or self.has_wals
         core = self.node_class(
-            name, boot, endpoint, bound=not self.forwarded, stack=1, disk=has_wal, key_rules=library_keys
+            name, boot, endpoint, bound=not self.forwarded, stack=1, disk=has_wal, key_rules=LIBRARY_RULES
         )
         if isinstance(core, CheckedNode):
             core.on_request_seen = self._record_request

@@ -2,27 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 
-class KeyRules(Protocol):
+class KeyRules(NamedTuple):
     """Tells a node which keys are exempt, besides those of zkv's own recipes."""
 
-    def excess_of(self, stored: str | bytes) -> float:
-        """Return the part of the room beyond a full quota or node that the writes of a stored key may use."""
-
-    def is_never_evicted(self, name: str) -> bool:
-        """Return whether the key with this name must stay, in whichever namespace it is."""
-
-
-class NoExemptions:
-    """The rules of a node that serves no clients, such as one that only reads a WAL."""
-
-    def excess_of(self, stored: str | bytes) -> float:
-        return 0
-
-    def is_never_evicted(self, name: str) -> bool:
-        return False
+    excess_of: Callable[[str | bytes], float]
+    """Returns the part of the room beyond a full quota or node that the writes of a stored key may use."""
+    is_never_evicted: Callable[[str], bool]
+    """Returns whether the key with this name must stay, in whichever namespace it is."""
 
 
-NO_EXEMPTIONS: KeyRules = NoExemptions()
+NO_EXEMPTIONS: Final = KeyRules(excess_of=lambda _: 0, is_never_evicted=lambda _: False)
+"""The rules of a node that serves no clients, such as one that only reads a WAL."""

@@ -1,7 +1,6 @@
 """The names of other libraries' keys that may exceed a quota, or are never evicted.
 
 Only its name tells a worker's record of a job from a producer's new job: arq, for example, writes both with PSETEX.
-This module is the `zkv.core.key_rules.KeyRules` of every node.
 """
 
 from __future__ import annotations
@@ -10,6 +9,7 @@ import re
 from typing import Final, NamedTuple
 
 from zkv.core import namespaces
+from zkv.core.key_rules import KeyRules
 from zkv.core.limits import HALF_EXCESS, WHOLE_EXCESS
 
 
@@ -79,3 +79,7 @@ def excess_of(stored: str | bytes) -> float:
 def is_never_evicted(name: str) -> bool:
     """Return whether a library would do the wrong thing if the key with this name were evicted."""
     return bool(_KEPT_START.match(name) or _KEPT_PART.search(name))
+
+
+LIBRARY_RULES: Final = KeyRules(excess_of, is_never_evicted)
+"""The rules of every node that serves clients."""
