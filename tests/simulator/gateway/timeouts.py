@@ -11,6 +11,7 @@ from typing import Any, Final
 from tests.simulator.gateway.servers import Servers
 from tests.simulator.hosts.host import Host
 from tests.simulator.hosts.part import Disturbed, expect
+from zkv.gateway import limits
 
 PUSHES: Final = "{push}", "MULTI; {push}; EXEC", "MULTI; SETRANGE {key}:job 0 x; {push}; EXEC", "LLEN {key}; {push}"
 EXPIRIES: Final = "SET {key} 1 PXAT {date}", "PEXPIREAT {key} {date}", "MULTI; GETEX {key} PXAT {date}; EXEC"
@@ -56,7 +57,7 @@ class Timeouts:
         problem = f"{commands} was sent {len(servers)} times, and has added {copies} items"
         part.require(copies or not is_done, "lost-write", problem)
         part.require(copies <= len(servers), "duplicate-write", problem)
-        recent = int(part.timeout_s / timeout_s)  # the copies whose deadline has not passed when an outage ends
+        recent = int(limits.DEADLINE_S / timeout_s)  # the copies whose deadline has not passed when an outage ends
         expect(copies <= MAX_COPIES + recent or part.hold != "always", problem)
         await self._insist(f"DEL {key}")
         return key
