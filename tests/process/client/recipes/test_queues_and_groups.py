@@ -1,6 +1,7 @@
 """What the workers of a work queue and of a consumer group have in common. Each test runs over both."""
 
 import asyncio
+import gc
 import os
 import pickle
 import signal
@@ -267,6 +268,7 @@ def test_async_transaction_completes_a_job_only_if_that_is_awaited(shared, kv, k
     jobs = kind.open(kv)
     kind.add(kv, [5])
     asyncio.run(main())
+    gc.collect()  # or a later test would get the warning about the call that was not awaited
     assert (kv.get("sum"), states(jobs)) == (5, {})
 
 
