@@ -20,7 +20,8 @@ async def test_outage_gives_unknown_or_tryagain_and_keeps_the_connection(part):
     ask = part.connect()
     await ask("set n 0")
     async with outage(part):
-        assert await ask.pipeline("incr n", "get n") == ["UNKNOWN", "TRYAGAIN"]
+        assert await ask.pipeline("incr n") == ["UNKNOWN"]
+        assert await ask.pipeline("get n") == ["TRYAGAIN"]
     assert await ask("get n") in ("0", "1")
 
 

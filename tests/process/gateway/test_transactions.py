@@ -90,14 +90,15 @@ def test_exec_with_too_many_changes_of_one_collection_is_refused_as_a_whole(ask,
     assert ask("exists", "a") == 0
 
 
-def test_messages_count_against_the_size_of_their_exec_only_in_database_0(ask, monkeypatch):
+@pytest.mark.parametrize("database", [0, 1])
+def test_messages_count_against_the_size_of_their_exec_in_every_database(ask, monkeypatch, database):
     monkeypatch.setattr(footprint, "TRANSACTION_BYTES", 4000)
+    ask("select", database)
     ask("set", "a", 1)
     messages = [["publish", "news", bytes(1000)]] * 5
     assert "at most" in error_of(execute(ask, ["rename", "a", "b"], *messages))
     assert ask("exists", "b") == 0
-    ask("select", 1), ask("set", "a", 1)
-    assert execute(ask, ["rename", "a", "b"], *messages) == [OK, *[0] * 5]
+    assert execute(ask, ["rename", "a", "b"], *messages[:2]) == [OK, 0, 0]
 
 
 def test_exec_may_write_one_string_more_often_than_a_collection(ask, monkeypatch):

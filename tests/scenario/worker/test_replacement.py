@@ -12,7 +12,7 @@ from zkv.runtime.clock import now_s
 from zkv.worker import process
 from zkv.worker.failures import time_limit_cause
 from zkv.worker.loading import ImportFailed
-from zkv.worker.pool import BROKEN_STREAK, DRAIN_S
+from zkv.worker.pool import BROKEN_STREAK, DRAIN_S, PAUSE_FACTOR
 from zkv.worker.starting import STARTS
 from zkv.worker.waiting_room import MIN_SEATS
 
@@ -254,7 +254,7 @@ async def test_jobs_continue_beside_a_long_one_if_no_second_child_can_start(part
     assert (last.job.id, last.child, await status(part, "bad")) == ("last", long.child, ("taken", 1, None))
     for call in (last, long):
         call.finish()
-    await asyncio.sleep(30)
+    await asyncio.sleep(PAUSE_FACTOR * DRAIN_S)
     (await worker.next_call()).finish(FAILURE)
     await asyncio.sleep(0.1)
     assert await dead(part) == ["bad"]
