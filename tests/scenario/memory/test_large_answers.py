@@ -201,6 +201,15 @@ def test_repeated_get_inside_another_operation_stays_below_the_cap(carrier):
     assert world.peak_bytes(*carriers(Op(ops.GET, VALUE))[carrier]) < CAP_BYTES
 
 
+@pytest.mark.parametrize(("reads", "status"), [(3, "OK"), (5, "TOO_LARGE")])
+def test_step_in_parts_may_return_no_more_than_a_single_step(reads, status):
+    world = World()
+    get = Op(ops.GET, VALUE)
+    world.ask(MEMBER, single(Op(ops.PUT, VALUE, bytes(MIB))))
+    world.ask(MEMBER, step(ops.LOCK, 0, [get], home=1))
+    assert world.ask(MEMBER, step(ops.LOCK, 0, [get] * reads, home=1, staged=0)).status == status
+
+
 def filled(verb):
     """Return a node with the collection of a verb's example, and the example's operation."""
     setup, *arguments = LARGE_VERBS[verb]

@@ -73,6 +73,8 @@ class Parts(Draft):
         """For each staged row, False if a later one makes it unnecessary."""
         self._kept = self._bytes = 0
         """The number of rows that are still to be written, and the size of all staged rows and results."""
+        self._result_bytes = 0
+        """The size of the results in the reply. The concluding write replicates them, for retries (SAFETY 24)."""
         self._inline_bytes: dict[Key, int] = {}
         """The size of each key's last inline header. `Staging` does not keep the members of earlier ones."""
         self._new_members: dict[int, Collection] = {}
@@ -121,6 +123,8 @@ class Parts(Draft):
             return True
         if self._written_ahead + len(self._new_members) > SHARE_NEW_ENTRIES:
             return True
+        if self._result_bytes > SHARE_BYTES:
+            return True
         return max(self._bytes, staging.copied_bytes) > 2 * SHARE_BYTES
 
     def _record(self, step_op: Op, result: Result) -> None:
@@ -149,9 +153,10 @@ class Parts(Draft):
             if is_inline(value):
                 self._bytes -= self._inline_bytes.get(key, 0)
                 self._inline_bytes[key] = len(value.data)
+        _, _, returned = result
+        self._result_bytes += len(wire.pack(returned))
         if step_op.op == operations.COLLECTION:
-            _, _, packed = result
-            self._bytes += size_of(packed)
+            self._bytes += size_of(returned)
 
     def due_rows(self) -> list[Row]:
         """Return the members that must be written ahead before a further part is evaluated."""
