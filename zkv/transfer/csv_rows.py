@@ -241,7 +241,7 @@ class _Columns:
         if not key.strip() and row.line == self._line:  # pandas writes such a header for a Series
             raise UsageError(f"the row {short(cells)} has no key: pass --header if it is a header, or fill in the key")
         if not key.strip():
-            raise UsageError(f"the row {short(cells)} has no key: fill it in, or pass --key-column")
+            raise UsageError(f"the row {short(cells)} has no key: fill it in, remove the row, or pass --key-column")
         if normalized(key) in self._normalized and sorted(map(normalized, cells[:width])) == sorted(self._normalized):
             raise UsageError(
                 f"the row repeats the header in line {self._line}: import joined files one by one, or pass --no-header "

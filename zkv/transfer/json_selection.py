@@ -15,7 +15,7 @@ _REDIS_COLLECTIONS: Final = ("hash", "list", "set", "zset", "stream")
 REDIS_TYPES: Final = ("string", "none", *_REDIS_COLLECTIONS)
 _EXPORT_FIELDS: Final = ("key_type", "type", "namespace")
 _SELECT: Final = "select fields with --key-column, and --value-column or --as-dict"
-_AS_RECORDS: Final = "if it is a data frame, write it with to_json(orient='records')"
+AS_RECORDS: Final = "if it is a data frame, write it with to_json(orient='records')"
 
 
 def selects_fields(options: ReadOptions) -> bool:
@@ -38,7 +38,7 @@ def describe_single_object(fields: dict[str, Any], key_field: str) -> str:
 
 def _whole_file_advice(fields: dict[str, Any]) -> str:
     if {"columns", "data"} <= fields.keys() or {"schema", "data"} <= fields.keys():
-        return _AS_RECORDS
+        return AS_RECORDS
     for name, value in fields.items():
         if isinstance(value, list) and value and isinstance(value[0], dict):
             return (
@@ -49,7 +49,7 @@ def _whole_file_advice(fields: dict[str, Any]) -> str:
     if all(isinstance(value, dict) and "value" in value for value in fields.values()):
         return f"{advice} --value-column value"
     if all(isinstance(value, dict) for value in fields.values()):
-        return f"{_AS_RECORDS}; {advice}"
+        return f"{AS_RECORDS}; {advice}"
     return advice
 
 

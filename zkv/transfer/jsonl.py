@@ -24,7 +24,14 @@ from zkv.transfer.json_objects import (
     objects_of_arrays,
     objects_of_lines,
 )
-from zkv.transfer.json_selection import REDIS_TYPES, FieldSelection, describe_single_object, required, selects_fields
+from zkv.transfer.json_selection import (
+    AS_RECORDS,
+    REDIS_TYPES,
+    FieldSelection,
+    describe_single_object,
+    required,
+    selects_fields,
+)
 from zkv.transfer.json_streams import (
     BOUNDS_FIELDS,
     STREAM_FIELDS,
@@ -202,6 +209,8 @@ def _record(fields: dict[str, Any], expiry: Expiry, line: int, options: ReadOpti
         if fields.get("key_type") is not None:
             raise UsageError(f"the key {short(key)} is an array, which is a tuple key: remove key_type")
         key = tuple_from_json(key)
+    if isinstance(key, dict):
+        raise UsageError(f"the key {short(key)} is an object: {AS_RECORDS}")
     if not isinstance(key, str | bytes | tuple):
         raise UsageError(f"the key {short(key)} is not a string or an array: put it in quotes")
     if is_collection and value.kind == QUEUE:

@@ -27,7 +27,7 @@ _UNDECODABLE: Final = re.compile("[\udc80-\udcff]")
 
 _SAVE_AS_CSV: Final = "save the sheet as CSV, and import that file"
 _OTHER_FILES: Final = {
-    rb"PK\x03\x04": f"a workbook (.xlsx, .ods) or a ZIP archive: {_SAVE_AS_CSV}",
+    rb"PK\x03\x04": f"a workbook (.xlsx, .ods) or a ZIP archive: {_SAVE_AS_CSV}, or unpack the archive",
     rb"\xd0\xcf\x11\xe0": f"an Excel workbook (.xls): {_SAVE_AS_CSV}",
     rb"\x1f\x8b": "compressed twice: use `gzip -dc FILE | zkv import -`",
     rb"\x28\xb5\x2f\xfd": "compressed with zstd: use `zstd -dc FILE | zkv import -`",

@@ -279,6 +279,12 @@ def test_data_frame_in_another_orientation_is_refused_with_the_right_one(frame):
     assert "orient='records'" in result.stderr
 
 
+def test_data_frame_by_columns_is_refused_with_the_right_orientation_if_a_key_column_is_given():
+    result = dry_run(json.dumps({"sku": {"0": "A-1"}, "name": {"0": "Bolt"}}), "--key-column", "sku", "--as-dict")
+    assert result.exit_code == 2
+    assert "orient='records'" in result.stderr
+
+
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("name", ["ttl_min", "ttl_h", "TTL (weeks)", "expiresInMonths", "ttl_years", "ttl_us"])
 def test_name_with_an_unknown_unit_is_refused(form, name):
