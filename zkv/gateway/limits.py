@@ -106,8 +106,8 @@ A client that has no more than `BACKLOG_BYTES` of input waiting can read, so it 
 """
 REPLY_BYTES: Final = 128 * MIB
 """What one command, EXEC or script may fetch from the nodes, and the size of its reply."""
-ELEMENT_OVERHEAD_BYTES: Final = 8
-"""What an element of a reply counts against that, besides its bytes, before it is encoded."""
+ELEMENT_OVERHEAD_BYTES: Final = 48
+"""What an element of a reply counts against that, besides its bytes. It is an object in memory, however short it is."""
 RUN_COMMANDS: Final = 512
 """Commands of a pipeline that are executed together."""
 SHORTEST_BATCH: Final = 3

@@ -178,6 +178,26 @@ def test_exec_that_repeats_a_large_reply_is_refused_before_it_has_them(values, p
     assert peak < 100 * MIB
 
 
+@pytest.mark.parametrize(
+    "words",
+    [
+        "srandmember members -100",
+        "hrandfield fields -100",
+        "srandmember letters -10000",
+        "eval return(redis.error_reply(string.rep('x',100000))) 0",
+    ],
+)
+def test_exec_that_writes_and_makes_up_long_replies_is_refused_without_effect(ask, monkeypatch, words):
+    monkeypatch.setattr(limits, "REPLY_BYTES", MIB)
+    ask("sadd", "members", "m" * 1000)
+    ask("hset", "fields", "f" * 1000, "v")
+    ask("sadd", "letters", "a")
+    repeats = 5 if "letters" in words else 20
+    reply = ask.pipeline([["multi"], ["set", "unwritten", 1], *[words.split()] * repeats, ["exec"]])[-1]
+    assert REFUSAL in error_of(reply)
+    assert ask("exists", "unwritten") == 0
+
+
 def test_exec_that_makes_many_long_strings_stops_at_the_first_that_is_too_much(peak_of):
     reply, peak = peak_of([["multi"], *(["setbit", f"bits:{at}", 8 * 8 * MIB, 1] for at in range(100)), ["exec"]])
     assert "may have at most 64MiB" in error_of(reply)

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from zkv.gateway import limits
+from zkv.gateway.execution.database import execute_inside
+from zkv.gateway.execution.plans import KeyCommand, TransactionCommand
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.formats.data import INT_MAX, bulk, integer
 from zkv.gateway.resp.replies import CommandError, Pairs, Reply
@@ -68,6 +71,16 @@ class Choice(NamedTuple):
                 f"ERR value is out of range: the zkv gateway repeats up to {limits.RANDOM_ITEMS:,} items"
             )
         return cls(count, len(arguments) > 1)
+
+    def plan(self, call: KeyCommand) -> KeyCommand | TransactionCommand:
+        """Return the plan for a call that reads the items.
+
+        A batch builds its replies after its commit, when it can no longer be refused for their size. A command that
+        repeats items therefore runs in a transaction.
+        """
+        if self.wanted is None or self.wanted >= 0:
+            return call
+        return TransactionCommand([call.key], partial(execute_inside, call))
 
     def among(self, items: Sequence[Any]) -> list[Any]:
         """Return items that are chosen uniformly."""

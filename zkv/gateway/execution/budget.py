@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from zkv.client.for_gateway import ALLOWANCE, Allowance
 from zkv.errors import TooLarge
 from zkv.gateway import limits
-from zkv.gateway.resp.replies import ByProtocol, Reply
+from zkv.gateway.resp.replies import ByProtocol, CommandError, Reply
 
 
 def _refusal(limit_bytes: int) -> str:
@@ -64,6 +64,8 @@ def first_replies(replies: Iterable[Reply]) -> list[Reply]:
 def _size_of(reply: Reply) -> int:
     if isinstance(reply, (bytes, str)):
         return len(reply)
+    if isinstance(reply, CommandError):  # a script can return an error of any length
+        return len(str(reply))
     if isinstance(reply, ByProtocol):  # both forms hold the same items, and only one is sent
         return _size_of(reply.resp2)
     if isinstance(reply, dict):
