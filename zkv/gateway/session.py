@@ -13,6 +13,7 @@ from zkv.client.for_gateway import HELD_TIMEOUT_S, Ticket, WatchedKey
 from zkv.errors import ZkvError
 from zkv.gateway import limits, table
 from zkv.gateway.accounts import Account, Accounts
+from zkv.gateway.execution.budget import first_replies
 from zkv.gateway.execution.cursors import Cursors
 from zkv.gateway.execution.database import Database, is_final
 from zkv.gateway.execution.dollars import Dollars
@@ -58,6 +59,7 @@ class Peer(Protocol):
     def send(self, reply: Reply) -> None: ...
     def has_input(self) -> bool: ...
     def is_closing(self) -> bool: ...
+    def has_spare_memory(self) -> bool: ...
     def must_wait(self) -> bool: ...
     async def wait(self) -> None: ...
     def keep_reading(self) -> None: ...
@@ -244,6 +246,7 @@ class Session:
             await self._wait_for_peer()
         self.holder.begin()
         replies = await execute_gets(self.database, gets.keys, by_key=self.host.orders_by_key)
+        replies = self._affordable(replies)
         has_failed = CommandError in map(type, replies) and any(map(outage_of, replies))
         if has_failed and self.holder.is_held:  # the GETs from the first failure on are held one by one
             replies = list(takewhile(lambda reply: outage_of(reply) is None, replies))
@@ -258,6 +261,15 @@ class Session:
             self._end_pipeline()
         if requests:
             await self._serve_plans([table.find(request).plan(self, request) for request in requests], [])
+
+    def _affordable(self, replies: list[Reply]) -> list[Reply]:
+        """Return the replies to a run of reads that may be sent now. The other reads are repeated one by one.
+
+        If memory is short, the replies that the client does not read could otherwise get a connection aborted.
+        """
+        if self.peer.has_spare_memory():
+            return replies
+        return first_replies(replies, limits.BACKLOG_BYTES)
 
     def _next_plan(self) -> Plan:
         """Return the plan of the next request that has arrived, or `_NOTHING`.
@@ -349,7 +361,9 @@ class Session:
         replies = await (self.database.execute_by_key(run) if by_key else self.database.execute_in_order(run))
         if replies:
             self._heavy_calls.note_run(sum(not call.is_direct for call in run), now_s() - began_s)
-        return replies
+        if any(call.writes for call in run):
+            return replies
+        return self._affordable(replies)
 
     def _written_by(self, command: table.Command, request: Request) -> list[Request]:
         """Return the requests of a command that must not take effect twice. A blocking pop puts its item back."""

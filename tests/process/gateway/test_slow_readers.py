@@ -1,6 +1,7 @@
 """A client that does not read its replies is not served until it does, and loses nothing."""
 
 import socket
+from contextlib import ExitStack
 
 import pytest
 
@@ -37,6 +38,21 @@ def test_pops_wait_until_their_client_reads(gateway, ask, kv, monkeypatch, stops
     with RawClient(gateway.port) as bystander:
         assert bystander("incr", "n") == 1
     assert [ask.read() for _ in range(2 * ITEMS)] == [VALUE, OK] * ITEMS
+
+
+@pytest.mark.parametrize("words", ["get value", "getrange value 0 -1"])
+def test_clients_whose_pipelines_of_reads_exceed_the_memory_together_lose_nothing(gateway, ask, monkeypatch, words):
+    monkeypatch.setattr(limits, "CONNECTIONS_BYTES", 128 * MIB)
+    monkeypatch.setattr(limits, "REPLY_BYTES", 16 * MIB)
+    monkeypatch.setattr(limits, "TURN_S", 600.0)  # the commands are executed together
+    ask("set", "value", VALUE)
+    with ExitStack() as stack:
+        clients = [stack.enter_context(RawClient(gateway.port)) for _ in range(14)]
+        for client in clients:
+            client.socket.sendall(packed(*words.split()) * 60)
+            assert client.read() == VALUE
+        for client in clients:
+            assert all(client.read() == VALUE for _ in range(59))
 
 
 def test_client_that_sends_everything_before_it_reads_is_served(ask, monkeypatch):

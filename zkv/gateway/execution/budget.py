@@ -52,9 +52,9 @@ class ReplyBudget:
         self.spent += size
 
 
-def first_replies(replies: Iterable[Reply]) -> list[Reply]:
+def first_replies(replies: Iterable[Reply], limit_bytes: int | None = None) -> list[Reply]:
     """Return as many of the replies to a pipeline's reads as fit into the budget. The rest are never built."""
-    budget = ReplyBudget()
+    budget = ReplyBudget(limit_bytes)
     fitting: list[Reply] = []
     with suppress(TooLarge):
         fitting.extend(map(budget.charge, replies))  # this keeps the items that precede an exception

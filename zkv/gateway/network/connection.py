@@ -187,6 +187,10 @@ class Connection(asyncio.Protocol):
         """Return whether the gateway has given up the connection. The requests before a bad one are still served."""
         return self._is_closing and (self._problem is None or self.session.host.holds.is_stopping)
 
+    def has_spare_memory(self) -> bool:
+        """Return whether many replies may stay unread, without getting a connection aborted."""
+        return self._connections.has_spare_memory()
+
     def must_wait(self) -> bool:
         """Return whether the session must `wait` before it executes its next command."""
         if self._is_withholding and not self.lookahead.is_changing:
