@@ -269,7 +269,7 @@ class Session:
         """
         if self.peer.has_spare_memory():
             return replies
-        return first_replies(replies, limits.BACKLOG_BYTES)
+        return list(first_replies(replies, limits.BACKLOG_BYTES))
 
     def _next_plan(self) -> Plan:
         """Return the plan of the next request that has arrived, or `_NOTHING`.

@@ -52,13 +52,11 @@ class ReplyBudget:
         self.spent += size
 
 
-def first_replies(replies: Iterable[Reply], limit_bytes: int | None = None) -> list[Reply]:
-    """Return as many of the replies to a pipeline's reads as fit into the budget. The rest are never built."""
+def first_replies(replies: Iterable[Reply], limit_bytes: int | None = None) -> Iterator[Reply]:
+    """Yield as many of the replies to a pipeline's reads as fit into the budget. The rest are never built."""
     budget = ReplyBudget(limit_bytes)
-    fitting: list[Reply] = []
     with suppress(TooLarge):
-        fitting.extend(map(budget.charge, replies))  # this keeps the items that precede an exception
-    return fitting
+        yield from map(budget.charge, replies)
 
 
 def _size_of(reply: Reply) -> int:

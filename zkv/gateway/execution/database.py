@@ -134,7 +134,7 @@ async def _replies(calls: Sequence[KeyCommand], results: Sequence[Any], *, is_pi
     if any(call.writes for call in calls):  # each has fetched its own result, and has taken effect
         return await collect(replies)
     if is_pipeline:
-        return first_replies(replies)
+        return await collect(first_replies(replies))
     return await collect(map(ReplyBudget().charge, replies))
 
 

@@ -35,7 +35,7 @@ async def execute_gets(database: Database, keys: Sequence[bytes], *, by_key: boo
         if by_key:
             return [reply_to(error)] * len(keys)
         return replies_to_failed_run(error, len(keys), started_s)
-    return first_replies(map(_reply_for, values))
+    return list(first_replies(map(_reply_for, values)))
 
 
 def _reply_for(value: Any) -> Reply:
