@@ -47,6 +47,8 @@ SKIPPED_ROWS: Final = 32
 """Passing over this many rows of other shards takes `export` about as long as one event."""
 SYSTEM: Final = 0
 """The client id of expirations and evictions. Their batch number holds the kind of event."""
+_SMALL_RESULTS: Final = frozenset((int, float, bool, type(None)))
+"""The types of results that `ROW_BYTES` covers."""
 
 
 class _Segment:
@@ -226,6 +228,9 @@ class History:
         if may_have_long_header and any(map(inline.is_inline, part.values)):
             part = part._replace(values=inline.all_bare(part.values))
             value_bytes = size_of_all(part.values)
+        if part.results is not None and not _SMALL_RESULTS.issuperset(map(type, part.results)):
+            # A result, such as a popped item, can be much larger than its write, and no watch needs it.
+            part = part._replace(results=_only_renewals(part.results))
         segment.parts.append(part)
         segment.bytes += value_bytes + rows_bytes
         self._count += 1
@@ -410,6 +415,13 @@ class History:
         track = self.tracks[shard]
         track.floor = max(track.floor, self.floor(shard))
         del track.events[: bisect_right(track.events, track.floor, key=_version_of)]
+
+
+def _only_renewals(results: Sequence[object]) -> list[ExtType | None] | None:
+    """Return a column of results with None for all but `RENEWED`, or None if it has no renewal."""
+    if RENEWED not in results:
+        return None
+    return [RENEWED if result == RENEWED else None for result in results]
 
 
 def _in_portions(rows: Iterator[tuple[int, Event]]) -> Iterator[tuple[list[tuple[int, Event]], int]]:

@@ -6,10 +6,14 @@ No event above a shard's floor may be missing, and the floor must be no higher t
 from __future__ import annotations
 
 import random
+import tracemalloc
 
 import pytest
 
+from zkv.core.keys import INTERNAL_PREFIX
+from zkv.core.limits import MIB
 from zkv.core.node.storage.watch_history import ROW_BYTES, SEGMENTS, SYSTEM, Event, History
+from zkv.core.operations import RENEWED
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
 
@@ -273,3 +277,19 @@ def test_inherit_from_later_floor_discards_events_before_gap() -> None:
     learner.inherit(0, 30, [Event(40, wire.PUT_EVENT, "k", "v", 0)])
     assert learner.floor(0) == 30
     assert [event.version for rows, _ in learner.export([0]) for _, event in rows] == [40]
+
+
+def test_large_results_of_small_writes_are_not_kept_but_renewals_stay_hidden() -> None:
+    history = History(MIB)
+    tracemalloc.start()
+    try:
+        for version in range(0, 100, 2):
+            history.prepare_append({0: version})
+            versions = [version + 1, version + 2]
+            history.add(WritesPart(5, 1, 0, None, [0, 0], versions, ["a", "b"], [1, 2], [bytes(MIB), RENEWED]), 2)
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert kept_bytes < MIB
+    history.track({0: 0}, 0.0)
+    assert [event.key for event in history.tracks[0].events] == ["a", INTERNAL_PREFIX] * 50
