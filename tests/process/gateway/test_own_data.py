@@ -71,28 +71,21 @@ def test_a_message_may_be_as_large_as_a_value(cluster, namespace, ask, database)
         assert error_of(ask("publish", channel, bytes(17 * MIB)))
 
 
-def test_exec_in_another_database_reports_a_refused_message_and_sends_the_others(cluster, namespace, ask):
-    messages = [("publish", "news", message) for message in (b"first", bytes(17 * MIB), b"last")]
-    with connected(cluster, namespace) as subscriber:
-        subscriber("subscribe", "news")
-        first, refused, last = ask.pipeline([("select", 1), ("multi",), *messages, ("exec",)])[-1]
-        assert (first, last) == (0, 0)
-        assert "too large" in error_of(refused)
-        assert [subscriber.read()[-1] for _ in range(2)] == [b"first", b"last"]
-
-
-def test_script_in_another_database_may_publish_more_than_the_quota(cluster, namespace, ask):
+@pytest.mark.parametrize("database", [0, 1])
+def test_script_whose_messages_exceed_the_quota_has_no_effect(cluster, namespace, ask, database):
     cluster.set_namespace(namespace, quota="1MiB", eviction="none")
     script = "for i = 1, 3 do redis.call('publish', 'news', i .. ARGV[1]) end return redis.call('incr', 'runs')"
     with connected(cluster, namespace) as subscriber:
         subscriber("subscribe", "news")
+        ask("select", database)
         assert error_of(ask("eval", script, 0, 4 * VALUE)).startswith("OOM")
-        assert ask.pipeline([("select", 1), ("eval", script, 0, 4 * VALUE), ("publish", "news", 4)]) == [OK, 1, 0]
-        assert b"".join(subscriber.read()[-1][:1] for _ in range(4)) == b"1234"
+        assert ask.pipeline([("exists", "runs"), ("publish", "news", "next")]) == [0, 0]
+        assert subscriber.read() == [b"message", b"news", b"next"]
 
 
-def test_exec_in_database_0_with_a_refused_message_has_no_effect(ask):
-    requests = [("multi",), ("set", "a", 1), ("publish", "news", bytes(17 * MIB)), ("exec",)]
+@pytest.mark.parametrize("database", [0, 1])
+def test_exec_with_a_refused_message_has_no_effect(ask, database):
+    requests = [("select", database), ("multi",), ("set", "a", 1), ("publish", "news", bytes(17 * MIB)), ("exec",)]
     assert "too large" in error_of(ask.pipeline(requests)[-1])
     assert ask("exists", "a") == 0
 
