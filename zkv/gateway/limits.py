@@ -110,6 +110,8 @@ ELEMENT_OVERHEAD_BYTES: Final = 48
 """What an element of a reply counts against that, besides its bytes. It is an object in memory, however short it is."""
 RUN_COMMANDS: Final = 512
 """Commands of a pipeline that are executed together."""
+READS_BESIDE_WRITES: Final = 16
+"""The reads among them if others write. Such a run cannot be given up when its results turn out to be too large."""
 SHORTEST_BATCH: Final = 3
 """Fewer calls are faster one by one than as a transaction."""
 DIRECT_ARGUMENTS: Final = 500

@@ -334,6 +334,7 @@ class Session:
         by_key = self.host.orders_by_key  # whether a pipeline keeps its order only for each key
         closed: set[Name] = set()  # the keys of calls that may be run again, which no later call may overtake
         heavy_calls = 0
+        writes = int(first.writes)
         while len(run) < limits.RUN_COMMANDS:
             if not run[-1].is_direct:
                 heavy_calls += 1
@@ -347,6 +348,10 @@ class Session:
             if by_key and plan.key in closed:
                 return run, plan
             if not by_key and plan.writes != first.writes:
+                return run, plan
+            writes += plan.writes
+            reads = len(run) + 1 - writes
+            if writes and reads > limits.READS_BESIDE_WRITES:
                 return run, plan
             run.append(plan)
         return run, _NOTHING

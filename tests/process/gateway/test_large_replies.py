@@ -220,6 +220,24 @@ def test_pipeline_gets_all_its_replies_although_they_exceed_the_limit(gateway, k
         assert [client.read() for _ in range(20)] == [value] * 20
 
 
+@pytest.mark.parametrize("place", [0, REPEATS])
+def test_pipeline_by_key_that_also_writes_does_not_fetch_all_its_values_at_once(gateway, ask, monkeypatch, place):
+    monkeypatch.setattr(limits, "REPLY_BYTES", 2 * MIB)
+    monkeypatch.setattr(limits, "TURN_S", 600.0)  # the commands are executed together
+    gateway.orders_by_key = True
+    ask("set", "long", bytes(VALUE_BYTES))
+    requests = [packed("strlen", "long")] * REPEATS
+    requests.insert(place, packed("srem", "missing", "a"))
+    tracemalloc.start()
+    try:
+        ask.socket.sendall(b"".join(requests))
+        assert sum(ask.read() for _ in requests) == REPEATS * VALUE_BYTES
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 100 * MIB
+
+
 def test_exec_that_is_refused_for_its_replies_writes_nothing(ask, monkeypatch):
     monkeypatch.setattr(limits, "REPLY_BYTES", 2500)
     assert ask("set", "text", "x" * 1000) == OK
