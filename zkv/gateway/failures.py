@@ -65,6 +65,16 @@ def outage_of(reply: Reply) -> TimedOut | Unavailable | None:
     return cause if isinstance(cause, TimedOut | Unavailable) else None
 
 
+def partly_executed(done: str, failure: Reply) -> CommandError:
+    """Return the reply to a command that has failed after a write. Neither a hold nor a client may repeat it."""
+    reply = CommandError(f"UNKNOWN {done}: {failure}")
+    outage = outage_of(failure)
+    if outage is not None:
+        outage.outcome_unknown = True
+        reply.__cause__ = outage
+    return reply
+
+
 def is_lost_result(error: ZkvError) -> bool:
     """Return whether a request was repeated after its node had dropped the result. That is an early TimedOut."""
     return RESULT_LOST[wire.OVERTAKEN] in str(error)

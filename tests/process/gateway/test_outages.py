@@ -278,3 +278,22 @@ def test_hold_that_fails_disconnects_and_executes_nothing_more(ask, kv, monkeypa
     with pytest.raises(EOFError):
         ask.read()
     assert kv.mget(["n", "later"]) == [None, None]
+
+
+def test_xreadgroup_that_fails_after_its_first_stream_is_followed_by_no_command(ask, kv, monkeypatch):
+    for stream in "ab":
+        ask("xgroup", "create", stream, "g", 0, "mkstream")
+        ask("xadd", stream, "*", "f", 1)
+    execute = Database.execute
+
+    async def fail_after_a_delivery(database, plan):
+        if kv.stream("a").group("g").counts()["ready"] == 0:
+            monkeypatch.setattr(Database, "execute", execute)
+            return reply_to(Unavailable("away", outcome_unknown=False))
+        return await execute(database, plan)
+
+    monkeypatch.setattr(Database, "execute", fail_after_a_delivery)
+    send(ask, "xreadgroup group g c streams a b > 0, incr later")
+    with pytest.raises(EOFError):
+        ask.read()
+    assert kv.get("later") is None

@@ -28,7 +28,7 @@ from zkv.gateway.execution.database import keys_of, valid_keys
 from zkv.gateway.execution.pacing import collect
 from zkv.gateway.execution.plans import Action, KeyCommand, Plan
 from zkv.gateway.execution.watch_retries import MAX_WAIT_S
-from zkv.gateway.failures import outage_of, reply_to_exec
+from zkv.gateway.failures import partly_executed, reply_to_exec
 from zkv.gateway.formats.data import Name, all_stored
 from zkv.gateway.resp.replies import NULL_ARRAY, OK, CommandError, Reply
 from zkv.gateway.session import Queued, Session, is_small
@@ -135,7 +135,10 @@ async def _execute_steps(session: Session, queued: Queued, observed: WatchedKeys
             execute = _execute_on_all_keys if step.has_steps else _commit
             outcome = await execute(session, step, UNWATCHED if has_written else observed)
             if outcome is NULL_ARRAY or type(outcome) is CommandError:
-                return _partly_executed(outcome, len(replies)) if has_written else outcome
+                if has_written:
+                    done = f"the EXEC has executed its first {len(replies):,} commands, and then failed"
+                    return partly_executed(done, outcome)
+                return outcome
             assert isinstance(outcome, list)
             if any("write" in kind.flags for kind, _ in step.requests):
                 has_written = True
@@ -145,16 +148,6 @@ async def _execute_steps(session: Session, queued: Queued, observed: WatchedKeys
             error.outcome_unknown = True
         raise
     return replies
-
-
-def _partly_executed(failure: Reply, commands: int) -> CommandError:
-    """Return the reply to an EXEC that has failed after a write. Neither a hold nor a client may repeat it."""
-    reply = CommandError(f"UNKNOWN the EXEC has executed its first {commands:,} commands, and then failed: {failure}")
-    outage = outage_of(failure)
-    if outage is not None:
-        outage.outcome_unknown = True
-        reply.__cause__ = outage
-    return reply
 
 
 async def _execute_on_all_keys(session: Session, step: Queued, observed: WatchedKeys) -> Reply:

@@ -34,7 +34,7 @@ from zkv.gateway.commands.streams.verbs import (
 from zkv.gateway.execution.budget import ReplyBudget
 from zkv.gateway.execution.database import Database, execute_inside
 from zkv.gateway.execution.plans import Action, KeyCommand, Plan, TransactionCommand
-from zkv.gateway.failures import is_wrong_type
+from zkv.gateway.failures import is_wrong_type, partly_executed
 from zkv.gateway.formats.data import Name, all_stored
 from zkv.gateway.resp.replies import NULL_ARRAY, CommandError, Reply
 from zkv.gateway.session import Session
@@ -189,7 +189,7 @@ class _GroupRead:
                 if str(reply).startswith("UNKNOWN") or _joined(replies) is NULL_ARRAY:
                     return reply
                 if any(self._after(later) != _NEW for later in places if later >= at):
-                    return CommandError(f"UNKNOWN the command has read only its first streams: {reply}")
+                    return partly_executed("the command has read only its first streams", reply)
                 break
             replies.append(reply)
         return _joined(replies)
