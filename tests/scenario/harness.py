@@ -47,7 +47,7 @@ from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.protocol.messages import Announcement, Join, read
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Delta, Member, Shard, ShardMap, shard_of
-from zkv.runtime.library_keys import LIBRARY_RULES
+from zkv.runtime.node.server import LIBRARY_RULES
 
 __all__ = ["S2", "S3", "T2", "Ask", "Bench", "S", "T"]
 

@@ -51,7 +51,7 @@ from zkv.core.protocol.addresses import MANAGER, PUBLISH, DirectRoute
 from zkv.core.protocol.messages import Admin, Dead, Request, WritesPart, encode
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, ShardMap, shard_of
-from zkv.runtime.library_keys import LIBRARY_RULES
+from zkv.runtime.node.server import LIBRARY_RULES
 
 EXIT_REPORT_MS: Final = (1.0, 30.0)
 """Range of the delay with which a supervisor reports that a node has exited."""

@@ -9,7 +9,6 @@ import re
 from typing import Final, NamedTuple
 
 from zkv.core import namespaces
-from zkv.core.key_rules import KeyRules
 from zkv.core.limits import HALF_EXCESS, WHOLE_EXCESS
 
 
@@ -79,7 +78,3 @@ def excess_of(stored: str | bytes) -> float:
 def is_never_evicted(name: str) -> bool:
     """Return whether a library would do the wrong thing if the key with this name were evicted."""
     return bool(_KEPT_START.match(name) or _KEPT_PART.search(name))
-
-
-LIBRARY_RULES: Final = KeyRules(excess_of, is_never_evicted)
-"""The rules of every node that serves clients."""
