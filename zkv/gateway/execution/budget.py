@@ -17,7 +17,10 @@ from zkv.gateway.resp.replies import ByProtocol, CommandError, Reply
 
 
 def _refusal(limit_bytes: int) -> str:
-    return f"the zkv gateway cannot read or return more than {limit_bytes:,} bytes at once: ask for fewer keys or items"
+    return (
+        f"the zkv gateway cannot read or return more than {limit_bytes:,} bytes at once: ask for fewer keys or items, "
+        "for example with HSCAN or COUNT"
+    )
 
 
 @contextmanager
