@@ -8,9 +8,10 @@ Each figure is the median of the rounds. The exit status is 3 if a ratio in one 
 BullMQ is measured only if Node.js finds it: run `npm install bullmq ioredis` outside the repository, and set NODE_PATH
 to the folder `node_modules` there.
 
-With --against, the script compares the single commands of this checkout with those of another checkout or commit. It
-uses `redis-benchmark` with 1 and with 100 connections. Each side has a cluster of one node that runs its own code. The
-exit status is 1 if this checkout reaches less than 95 % of the other's rate. These results are not saved.
+With --against, the script compares this checkout with another checkout or commit. It measures single commands with
+`redis-benchmark`, with 1 and with 100 connections, and pipelines with redis-py. Each side has a cluster of one node
+that runs its own code. The exit status is 1 if this checkout reaches less than 95 % of the other's rate. These results
+are not saved.
 
 \b
     python experiments/gateway/speed.py
@@ -181,6 +182,9 @@ def compare_checkouts(other: str, rounds: int) -> bool:
                         measure = partial(benchmark, command, callers=callers, requests=requests)
                         for side, found in take_turns(measure, ports, rounds).items():
                             rates[f"{command}, {callers} at once"][side] += found
+                for command, arguments in (("SET", (VALUE,)), ("GET", ())):
+                    for side, found in take_turns(partial(pipelined, command, arguments), ports, rounds).items():
+                        rates[f"pipelines of {len(KEYS)} {command}s"][side] += found
     ratios = []
     for name, found_by_side in rates.items():
         per_s = medians(found_by_side)
