@@ -17,8 +17,10 @@ import pytest
 import zkv
 from tests.sim.test_call_costs import SETTINGS, QuietPrograms
 from tests.support.hosts import on_host
+from zkv.client.operations.hints import MisnamedMethod
 from zkv.client.plans import Blocking
 from zkv.client.transactions.commit import TransactionAttempt
+from zkv.client.transactions.holds import ReadHold
 from zkv.core import operations
 
 KEYS = [f"key{number}" for number in range(5)]
@@ -140,7 +142,7 @@ COMPOSED_READS = {
     "large atomic pipeline": read_many_fields,
 }
 
-KEY_WRITES = "append cas delete expire getset incr persist put touch"
+KEY_WRITES = "append cas delete getset incr persist put touch"
 HANDLES = "deque hash set sorted_set stream"
 OTHER_METHODS = {
     zkv.AsyncClient: f"{KEY_WRITES} {HANDLES} close ephemeral flush lock mdelete mirror mput pipeline queue transact "
@@ -172,6 +174,7 @@ def test_every_method_is_classified():
     for owner, others in OTHER_METHODS.items():
         composed = [name.partition(".")[2] for name in COMPOSED_READS if name.startswith(f"{owner.__name__}.")]
         public = {name for name in dir(owner) if not name.startswith("_")}
+        public -= {name for name in public if isinstance(getattr(owner, name), MisnamedMethod)}
         assert public == {*READS.get(owner, ()), *composed, *others.split()}, owner
 
 
@@ -224,7 +227,14 @@ PIPELINES = {
     "atomic pipeline": partial(read_in_pipeline, KEYS, True),
     "atomic pipeline in one shard": partial(read_in_pipeline, (), True),
 }
-NOT_QUEUED = {"AsyncHash.copy", "AsyncHash.items", "AsyncHash.keys", "AsyncHash.values", "AsyncSet.copy"}
+NOT_QUEUED = {
+    "AsyncDeque.index",
+    "AsyncHash.copy",
+    "AsyncHash.items",
+    "AsyncHash.keys",
+    "AsyncHash.values",
+    "AsyncSet.copy",
+}
 """The methods that need several requests, which a pipeline refuses."""
 
 
@@ -290,22 +300,28 @@ async def read_hashes(kv):
 
 @on_host(QuietPrograms, SETTINGS, _namespace="recipes", timeout_s=3.0)
 async def test_readers_of_busy_collections_do_not_compete_for_locks(part, monkeypatch):
-    """Each call on a collection locks it exclusively, so the readers of one client must take turns."""
+    """Each call on a collection would lock it exclusively, so readers that meet conflicts take a hold instead."""
     kv = part.kv
     sent = Counter()
     send = TransactionAttempt._send
+    take = ReadHold.take
 
     def count_and_send(attempt, op, *arguments):
         sent[op] += 1
         return send(attempt, op, *arguments)
 
-    async def write():
+    def count_and_take(hold, duration_ms):
+        sent[operations.HOLD] += 1
+        return take(hold, duration_ms)
+
+    async def write(key):
         while not reading.done():
-            await kv.hash(KEYS[0]).put("a", part.now_ms)
+            await kv.hash(key).put("a", part.now_ms)
 
     await read_hashes(kv)
     monkeypatch.setattr(TransactionAttempt, "_send", count_and_send)
+    monkeypatch.setattr(ReadHold, "take", count_and_take)
     reading = asyncio.gather(*(read_hashes(kv) for _ in range(30)))
-    await asyncio.gather(reading, write())
-    assert sent[operations.PREPARE] > 0, "the readers must have met conflicts"
-    assert sent[operations.LOCK] == 0
+    await asyncio.gather(reading, *map(write, KEYS * 2))
+    assert sent[operations.HOLD] > 0, "the readers must have met conflicts"
+    assert sent[operations.LOCK] == sent[operations.PREPARE] == 0

@@ -170,6 +170,7 @@ def test_endless_scripts_of_one_user_leave_processes_to_the_others(clients, monk
     with monkeypatch.context() as patch:
         patch.setattr(limits, "SHARE_WAIT", 0.001)
         assert "the user shop has used up its share of the gateway's Lua" in error_of(waiting("eval", "return 2", 0))
+    waiting = clients.of("shop")  # the gateway closes a connection after a command that it has not served
     waiting.send("eval", "return 2", 0)
     assert other("eval", "return 3", 0) == 3
     released.append(True)

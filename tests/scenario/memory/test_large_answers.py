@@ -42,7 +42,7 @@ WHOLE = b"", END, None, None, False
 
 LARGE_VERBS = {
     "hash.get": (HASH, b"a"),
-    "hash.mget": (HASH, [b"a"] * REPEATS),
+    "hash.mget": (HASH, [b"a"] * 8),  # with many more, a request of series would itself be large
     "hash.page": (HASH, b"", True),
     "hash.setdefault": (HASH, b"a", 1),
     "hash.pop": (HASH, b"a"),
