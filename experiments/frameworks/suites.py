@@ -115,6 +115,14 @@ class TestMessage(common.BaseMessage): pass
 class TestEventLoop(common.BaseEventLoop): pass
 class TestFailover(common.BaseFailover): pass
 """
+CELERY_SETTINGS: Final = """
+import pytest
+
+@pytest.fixture(scope="session")
+def celery_config(celery_config):
+    options = celery_config.get("broker_transport_options", {}) | {"highest_priority": 9}
+    return celery_config | {"broker_transport_options": options}
+"""
 CELERY_OTHERS: Final = ("inspect", "group_chains", "serialization", "security")
 """Celery's remaining modules use no broker, or are about one particular backend or Redis's sockets."""
 ONLY_REDIS: Final = re.compile(r"""(?<=\.startswith\()(['"]redis(://)?['"]|\('redis', 'rpc'\))""")
@@ -123,7 +131,7 @@ ONLY_REDIS: Final = re.compile(r"""(?<=\.startswith\()(['"]redis(://)?['"]|\('re
 
 def celery_tests(*modules: str) -> str:
     """Return a test module that has the tests of the given modules of Celery."""
-    return "".join(f"from t.integration.test_{module} import *\n" for module in modules)
+    return "".join(f"from t.integration.test_{module} import *\n" for module in modules) + CELERY_SETTINGS
 
 
 class Suite(NamedTuple):
