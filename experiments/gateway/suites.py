@@ -40,7 +40,7 @@ PROGRAMS: Final = "git", "ip", "redis-server", "tclsh", "unshare", "uv"
 ISOLATED: Final = "unshare", "--net", "--map-root-user", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"
 """The beginning of a command that runs in a network namespace of its own, which has only loopback."""
 CACHE: Final = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-PYTEST: Final = "python -m pytest -o addopts= --tb=short --timeout=100 --junitxml=report.xml"
+PYTEST: Final = "python -m pytest -o addopts= --tb=native --timeout=100 --junitxml=report.xml"
 
 
 @dataclass(frozen=True)
@@ -52,6 +52,7 @@ class Suite:
     expected: int
     packages: list[str] = field(default_factory=list)
     port: int = 6379
+    environment: list[str] = field(default_factory=list)
     pytest: str = ""
     command: str = ""
     passed: str = ""
@@ -105,8 +106,7 @@ class Runner:
         """Return the names of the tests that pass. They are counted, because some suites use a name several times."""
         self.log.write_text("")
         if self.suite.command:
-            options = self.suite.gateway_options if self.server == "gateway" else ""
-            self._run(f"{self.suite.command} {options}")
+            self._run(self.suite.command)
             return Counter(re.findall(self.suite.passed, self.log.read_text(errors="replace"), re.MULTILINE))
         passed, failed = self._run_pytest("--cache-clear")
         if failed:
@@ -138,8 +138,10 @@ class Runner:
         server = [sys.executable, str(self.checkout / "experiments/gateway/run.py"), f"--port={self.suite.port}"]
         if self.server == "redis":
             server.append("--redis")
+        else:
+            command += f" {self.suite.gateway_options}"
         environment = ["env", f"PATH={self.folder}/venv/bin:/usr/bin:/bin", f"PYTHONPATH={source}", "TERM=dumb"]
-        words = [*ISOLATED, *server, "--", *environment, *shlex.split(command)]
+        words = [*ISOLATED, *server, "--", *environment, *self.suite.environment, *shlex.split(command)]
         with self.log.open("a") as log:
             subprocess.run(words, cwd=source, stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=False)
 
