@@ -87,7 +87,8 @@ def test_every_figure_under_speed_in_the_readme_is_in_the_section_that_it_links_
 
 
 def test_every_results_file_is_written_by_make_bench_or_by_a_long_run() -> None:
-    assert {file.stem for file in RESULTS.glob("*.jsonl")} == {*bench.EXPERIMENTS, "campaign", "prove", "lifecycle"}
+    long_runs = {"campaign", "prove", "lifecycle", "suites"}
+    assert {file.stem for file in RESULTS.glob("*.jsonl")} == {*bench.EXPERIMENTS, *long_runs}
 
 
 def test_every_step_names_an_existing_script() -> None:
