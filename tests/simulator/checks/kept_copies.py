@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
-from typing import Any
+from typing import Any, Final
 
 from tests.checkers.violations import Violation
 from tests.simulator.checks.committed_state import CommitChecker
@@ -23,6 +23,9 @@ from zkv.core.node.entries import StoredEntry, is_tombstone, unpack_entry, versi
 from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
+
+LATEST: Final = ""
+"""Stands for the node that has last set a copy aside."""
 
 
 def complete_copies(core: Node) -> dict[int, int]:
@@ -46,8 +49,11 @@ class CopyChecker:
         """Boot id -> those of its copies that it has had ever since it last had logged all its records."""
         self._last_held: dict[int, dict[int, int]] = {}
         """Boot id -> the position of the last complete copy that it has had of each shard."""
-        self._contents: dict[tuple[int, int], dict[Any, int]] = {}
-        """(shard, position) -> the version of each key, as a node had them when its map entry changed."""
+        self._contents: dict[tuple[int, int], dict[str, dict[Any, int]]] = {}
+        """(shard, position) -> node -> the version of each key, as that node had them when its map entry changed.
+
+        The nodes can differ, because a copy from a WAL with gaps has a position whose writes it partly lacks.
+        """
         self.expects_adoptions = False
         self._loading: dict[int, set[int]] = {}
 
@@ -63,13 +69,19 @@ class CopyChecker:
                 and shard not in storage.stale.copies
                 and core.boot not in core.map.shards[shard].replicas
             ):
-                self._contents[shard, copies[shard]] = _versions(storage.store.tables[shard])
+                by_node = self._contents.setdefault((shard, copies[shard]), {})
+                by_node[core.state.name] = by_node[LATEST] = _versions(storage.store.tables[shard])
+
+    def _set_aside(self, core: Node, shard: int, position: int) -> dict[Any, int]:
+        """Return the contents of a node's stale copy. A node on another's disk has not set it aside itself."""
+        by_node = self._contents[shard, position]
+        return by_node.get(core.state.name, by_node[LATEST])
 
     def contents(self, core: Node, shard: int) -> dict[Any, int]:
         """Return the version of each key in the complete copy that a node has of a shard."""
         copy = core.state.storage.stale.copies.get(shard)
         if copy is not None:
-            return self._contents[shard, copy.report.position]
+            return self._set_aside(core, shard, copy.report.position)
         return _versions(core.state.storage.store.tables[shard])
 
     def check_restart(self, process: NodeProcess, previous: NodeProcess) -> None:
@@ -137,7 +149,7 @@ class CopyChecker:
         if store.positions[shard] != position:
             return
         found = _versions(store.tables[shard])
-        kept = self._contents[shard, position]
+        kept = self._set_aside(process.core, shard, position)
         if found != kept:
             raise Violation("discarded-copy", f"{process.pid} set shard {shard} aside with {kept}, and loaded {found}")
         for key, version in found.items():
