@@ -24,7 +24,7 @@ def encode_zoned(value: Any) -> bytes:
     A value without an offset gets a tag if `fold` is set, which marks the repeated hour at the end of daylight saving
     time.
     """
-    key = getattr(value.tzinfo, "key", None)  # only a ZoneInfo has a key
+    key = getattr(value.tzinfo, "key", None)
     second = value.fold and value.utcoffset() is None
     return "".join((value.isoformat(), f"[{key}]" if key else "", _FOLD_TAG if second else "")).encode()
 
@@ -35,9 +35,10 @@ def with_zone(value: Any, packed: ExtType) -> ExtType:
     datetime = sys.modules["datetime"]
     if zone is None or zone is datetime.UTC:
         return packed
-    if getattr(zone, "key", None):
+    has_key = bool(getattr(zone, "key", None))
+    if has_key and _is_zone_info(zone):
         return packed
-    if type(zone) is not datetime.timezone and not _is_fixed(value):
+    if has_key or (type(zone) is not datetime.timezone and not _is_fixed(value)):
         raise UsageError(
             f"cannot store a {name_of(type(value))} with the time zone {short(zone)}, whose rules would be lost: "
             "convert it to UTC or to a named zone, as in value.astimezone(ZoneInfo('Europe/Berlin'))"
@@ -49,6 +50,13 @@ def with_zone(value: Any, packed: ExtType) -> ExtType:
     if type(zone) is not datetime.timezone and name == default.removeprefix("UTC"):  # pydantic's spelling of no name
         return packed
     return ExtType(packed.code, packed.data + f"{_NAME_TAG}{name}]".encode())
+
+
+def _is_zone_info(zone: Any) -> bool:
+    """Return whether a zone would come back from its key. Those of other libraries, such as dateutil, have keys too."""
+    import zoneinfo
+
+    return isinstance(zone, zoneinfo.ZoneInfo)
 
 
 def _is_fixed(value: Any) -> bool:

@@ -28,6 +28,17 @@ def test_offset_that_pydantic_has_parsed_is_stored_as_a_plain_offset(offset):
     assert TYPED.encode(pydantic.TypeAdapter(dt.datetime).validate_python(text)) == (CODE_DATETIME, text.encode())
 
 
+def test_zone_of_another_class_is_refused_although_it_has_a_key():
+    class Keyed(dt.tzinfo):
+        key = "Europe/Berlin"
+
+        def utcoffset(self, _):
+            return HOUR
+
+    with pytest.raises(UsageError, match="ZoneInfo"):
+        TYPED.encode(dt.datetime(2026, 7, 1, tzinfo=Keyed()))
+
+
 @pytest.mark.extended
 def test_zone_of_dateutil_is_refused_unless_it_is_fixed():
     tz = pytest.importorskip("dateutil.tz")
