@@ -84,7 +84,7 @@ KINDS: Final[dict[str, Callable[[random.Random], Iterator[str]]]] = {
 def spread(kind: str, *, nodes: int, replicas: int, keys: int, seed: int) -> dict[str, Any]:
     """Put keys of one kind into a new cluster and return their distribution."""
     made = list(islice(KINDS[kind](random.Random(seed)), keys))
-    with LocalCluster(nodes=nodes, replicas=replicas) as cluster:
+    with LocalCluster(nodes=nodes, replicas=replicas, shards=1024) as cluster:
         with cluster.client(timeout_s=30) as kv, progress("writing", "keys") as show:
             for start in range(0, keys, STEP):
                 kv.mput(dict.fromkeys(made[start : start + STEP], b""))

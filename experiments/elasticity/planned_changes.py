@@ -113,7 +113,7 @@ class Trial:
 def main(keys: int, callers: int) -> None:
     with (
         TemporaryDirectory(prefix="zkv-planned-") as directory,
-        LocalCluster(3, data_dir=Path(directory) / "data", start_timeout_s=LIMIT_S, **UNSYNCED) as cluster,
+        LocalCluster(3, shards=1024, data_dir=Path(directory) / "data", start_timeout_s=LIMIT_S, **UNSYNCED) as cluster,
         AdminLink(cluster.manager, timeout_s=30) as link,
     ):
         with cluster.client(timeout_s=120) as kv:

@@ -52,7 +52,7 @@ AFTER_S: Final = (0.15, 0.25)
 def latency(seconds: float) -> dict[AckLevel, list[float]]:
     """Make single puts for at least `seconds` in each mode. Return their latencies in milliseconds."""
     took_ms: dict[AckLevel, list[float]] = {ack: [] for ack in ACKS}
-    with LocalCluster(NODES, NODES) as cluster, cluster.client() as kv:
+    with LocalCluster(NODES, NODES, shards=1024) as cluster, cluster.client() as kv:
         kv.mput({f"key{number}": "warm" for number in range(100)})
         while min(map(sum, took_ms.values())) < 1000 * seconds:
             for ack, took in took_ms.items():
@@ -95,7 +95,7 @@ def death(ack: str, after_s: float, cut_s: float) -> dict[str, int]:
     """Kill a primary under load, `cut_s` after partitioning it from its peers. Return the numbers of acknowledged and
     lost writes.
     """
-    with LocalCluster(NODES, NODES) as cluster, cluster.client(timeout_s=20, ack=ack) as kv:
+    with LocalCluster(NODES, NODES, shards=1024) as cluster, cluster.client(timeout_s=20, ack=ack) as kv:
         writers = [Writer(kv, keys_led_by(cluster.manager, VICTIM, f"{place}-")) for place in range(WRITERS)]
         for writer in writers:
             writer.start()

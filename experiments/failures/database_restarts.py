@@ -96,7 +96,12 @@ def check_worker(children: Children, kv: Client, arguments: str, restart: Callab
 @announced(90)
 def main() -> None:
     (port,) = free_ports(1)
-    with postgresql(port) as restart, LocalCluster(nodes=1) as cluster, cluster.client() as kv, Children() as children:
+    with (
+        postgresql(port) as restart,
+        LocalCluster(nodes=1, shards=1024) as cluster,
+        cluster.client() as kv,
+        Children() as children,
+    ):
         create_project(children.directory, port)
         for arguments in steps("worker", WORKERS):
             check_worker(children, kv, arguments, restart)

@@ -35,7 +35,10 @@ from zkv import LocalCluster
 @click.option("--namespace", default=NAMESPACE, show_default=True, help="Without braces, it uses all shards.")
 @announced(45)
 def main(customers: int, requests: int, namespace: str) -> None:
-    with TemporaryDirectory(prefix="zkv-shop-") as directory, LocalCluster(3, data_dir=directory) as cluster:
+    with (
+        TemporaryDirectory(prefix="zkv-shop-") as directory,
+        LocalCluster(3, shards=1024, data_dir=directory) as cluster,
+    ):
         trial, wrong = run_trial(cluster, customers, requests, namespace)
     missed = []
     for step, group in groupby(trial.requests, key=lambda request: request.step):

@@ -24,7 +24,7 @@ sys.path.insert(0, sys.argv[1])  # zkv passes its own location on to the process
 from zkv import LocalCluster
 
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-with LocalCluster(1, 1, gateway=True) as cluster:
+with LocalCluster(1, 1, shards=1024, gateway=True) as cluster:
     os.write(int(sys.argv[-1]), f"{cluster.gateway_url}\\n".encode())
     signal.pause()
 """

@@ -132,7 +132,7 @@ def medians(rates: Mapping[str, list[float]]) -> dict[str, float]:
 def compare_with_redis(rounds: int) -> list[str]:
     """Measure and record a spread namespace and one in one shard. Return the limits that the latter misses."""
     peers, missed = versions(), []
-    with LocalCluster(3, 3) as cluster, Children() as children:
+    with LocalCluster(3, 3, shards=1024) as cluster, Children() as children:
         redis_port = start_redis(children, 2)
 
         def start_gateways(*options: str) -> dict[str, int]:

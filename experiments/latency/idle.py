@@ -91,7 +91,9 @@ def wakings(kv: Client, times: int, pause_s: float) -> tuple[list[float], list[f
 def main(nodes: int, copies: int, seconds: float, pause: float, gets: int, wal: bool, secret: bool) -> None:
     with (
         tempfile.TemporaryDirectory() as directory,
-        LocalCluster(nodes=nodes, replicas=copies, data_dir=directory if wal else None, secure=secret) as cluster,
+        LocalCluster(
+            nodes=nodes, replicas=copies, shards=1024, data_dir=directory if wal else None, secure=secret
+        ) as cluster,
         cluster.client() as kv,
     ):
         kv.mput({f"key{number}": "value" for number in range(max(gets, KEYS))})

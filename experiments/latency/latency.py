@@ -79,7 +79,7 @@ def by_size(manager: str, seconds: float) -> list[dict[str, Any]]:
 def main(seconds: float, quick: bool) -> None:
     if quick:
         seconds = 1.0
-    with LocalCluster(nodes=NODES, replicas=NODES) as cluster:
+    with LocalCluster(nodes=NODES, replicas=NODES, shards=1024) as cluster:
         with cluster.client(timeout_s=30) as kv:
             fill(kv, Workload(), quiet)
         full_per_s, loads = by_load(cluster.manager, seconds)

@@ -194,7 +194,7 @@ def cluster_of(stack: ExitStack, nodes: int, replicas: int, shard_map: str | Non
         shard_map = f"{directory}/shard_map.json"
         Path(shard_map).write_text(written(ring(nodes, replicas, CHURN_SHARDS)), encoding="utf-8")
     if shard_map is None:
-        return stack.enter_context(LocalCluster(nodes=nodes, replicas=replicas)), None
+        return stack.enter_context(LocalCluster(nodes=nodes, replicas=replicas, shards=1024)), None
     return stack.enter_context(LocalCluster(shard_map=shard_map)), Path(shard_map)
 
 

@@ -156,7 +156,7 @@ def lag(settings: Settings) -> dict[str, Any]:
     flow, rng = Flow.of(settings), random.Random(settings.seed)
     found: dict[str, Any] = {"space": flow.space, "cycle_s": round(flow.cycle_s, 1), "samples": []}
     with (
-        LocalCluster(nodes=NODES, replicas=NODES) as cluster,
+        LocalCluster(nodes=NODES, replicas=NODES, shards=1024) as cluster,
         cluster.client(timeout_s=60) as kv,
         cluster.client(timeout_s=60, read="any") as anywhere,
         AdminLink(cluster.manager, timeout_s=10) as link,
@@ -215,7 +215,7 @@ def ttl_for(kind: str, settings: Settings, rng: random.Random) -> Callable[[int]
 def writes_trial(kind: str, settings: Settings, seed: int) -> dict[str, Any]:
     """Measure one fresh cluster of one kind."""
     rng = random.Random(seed)
-    with LocalCluster(nodes=NODES, replicas=NODES) as cluster, cluster.client(timeout_s=60) as kv:
+    with LocalCluster(nodes=NODES, replicas=NODES, shards=1024) as cluster, cluster.client(timeout_s=60) as kv:
         ttl_of = ttl_for(kind, settings, rng)
         filled_s = fill(kv, range(settings.keys), VALUE_BYTES, ttl_of, label=f"filling ({kind})")
         pids = [node["pid"] for node in cluster.status()["nodes"]]

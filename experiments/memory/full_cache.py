@@ -216,7 +216,7 @@ def measure(seconds: float, limit_bytes: int, seed: int, nodes: int, namespace: 
     keys = key_count(limit_bytes)
     stream = requests(keys, seed)
     with ExitStack() as stack:
-        cluster = stack.enter_context(LocalCluster(nodes, memory_limit=limit_bytes, eviction="lru"))
+        cluster = stack.enter_context(LocalCluster(nodes, shards=1024, memory_limit=limit_bytes, eviction="lru"))
         sides = {"zkv": zkv_side(stack.enter_context(cluster.client(namespace=namespace, timeout_s=TIMEOUT_S)))}
         peer = None if redis_servers.missing() else start_redis_cache(stack, limit_bytes)
         if peer is not None:

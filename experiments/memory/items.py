@@ -69,7 +69,7 @@ def bytes_per_item(pid: int, client: Any, fill: Fill, items: int, step: int) -> 
 @announced(25)
 def main() -> None:
     for kind, (items, step, fill, fill_redis) in KINDS.items():
-        with LocalCluster(1, history_bytes=2**16) as cluster, cluster.client(timeout_s=30) as kv:
+        with LocalCluster(1, shards=1024, history_bytes=2**16) as cluster, cluster.client(timeout_s=30) as kv:
             ours = bytes_per_item(cluster.status()["nodes"][0]["pid"], kv, fill, items, step)
         with Children() as children, redis.Redis(HOST, start_redis(children)) as link:
             theirs = bytes_per_item(link.info()["process_id"], link, fill_redis, items, step)

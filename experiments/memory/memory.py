@@ -85,7 +85,7 @@ class Settings(NamedTuple):
 
 def zkv_bytes(keys: int, size: int) -> dict[str, Any]:
     """Fill one node, and measure its memory several times meanwhile."""
-    with LocalCluster(nodes=1, replicas=1) as cluster, cluster.client(timeout_s=60) as kv:
+    with LocalCluster(nodes=1, replicas=1, shards=1024) as cluster, cluster.client(timeout_s=60) as kv:
         kv.mget([key_of(number) for number in range(1000)])  # connect and warm up
         pid = cluster.status()["nodes"][0]["pid"]
         at_first = rss_bytes(pid)
@@ -163,7 +163,7 @@ def evict(skew: float, part: float, settings: Settings) -> dict[str, Any]:
     first = range(round(0.85 * part * keys))  # the cache is nearly full when it begins
     label = f"s = {skew}, {part:.0%} of the memory"
     with (
-        LocalCluster(nodes=1, replicas=1, memory_limit=limit, eviction="lru") as cluster,
+        LocalCluster(nodes=1, replicas=1, shards=1024, memory_limit=limit, eviction="lru") as cluster,
         cluster.client(timeout_s=60) as kv,
         progress(label, "accesses") as show,
     ):

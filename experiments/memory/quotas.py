@@ -144,7 +144,9 @@ def measure(name: str, eviction: str, workload: str, quota_bytes: int) -> dict[s
     settings: dict[str, Any] = {"heartbeat_ms": HEARTBEAT_MS, "suspect_ms": 5000, "dead_ms": 10_000}
     kept, done = {f"kept:{number}": number for number in range(NEIGHBOUR_KEYS)}, Event()
     with (
-        LocalCluster(3, 3, memory_limit=LIMIT_PER_QUOTA * quota_bytes, eviction="lru", **settings) as cluster,
+        LocalCluster(
+            3, 3, shards=1024, memory_limit=LIMIT_PER_QUOTA * quota_bytes, eviction="lru", **settings
+        ) as cluster,
         cluster.client(namespace="neighbour", timeout_s=TIMEOUT_S) as neighbour,
         AdminLink(cluster.manager, timeout_s=TIMEOUT_S) as admin,
         ThreadPoolExecutor(2) as threads,

@@ -31,7 +31,7 @@ from zkv import LocalCluster
 def main(names: tuple[str, ...], seconds: float) -> None:
     attacks = {}
     for name in steps("attack", names or ATTACKERS):
-        with LocalCluster(3, 3, secure=True) as cluster:
+        with LocalCluster(3, 3, shards=1024, secure=True) as cluster:
             measured = attacks[name] = run_attack(cluster, name, seconds, calm_s=seconds / 2)
         took = f"p99 {measured['calm']['p99_ms']:.1f} ms before, {measured['attacked']['p99_ms']:.1f} ms meanwhile"
         harm = f"{measured['errors']} errors, {measured['map_changes']} map changes{', LET IN' * measured['let_in']}"

@@ -14,10 +14,12 @@ UNSYNCED: Final[dict[str, Any]] = {"durability": "process", "secure": False}
 
 
 @contextmanager
-def stored_cluster(nodes: int, replicas: int, *, secret: bool = False, **options: Any) -> Iterator[LocalCluster]:
+def stored_cluster(
+    nodes: int, replicas: int, *, shards: int = 1024, secret: bool = False, **options: Any
+) -> Iterator[LocalCluster]:
     """Run a cluster on a temporary data directory, by default with each write on disk. Only `secret` encrypts."""
     with (
         TemporaryDirectory(prefix="zkv-experiment-") as data_dir,
-        LocalCluster(nodes, replicas, data_dir=data_dir, secure=secret, **options) as cluster,
+        LocalCluster(nodes, replicas, shards=shards, data_dir=data_dir, secure=secret, **options) as cluster,
     ):
         yield cluster

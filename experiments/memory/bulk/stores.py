@@ -62,6 +62,7 @@ class Zkv:
         self.cluster = keep(
             LocalCluster(
                 3,
+                shards=1024,
                 port=self._port,
                 data_dir=data,
                 gateway_namespace=self._namespace,
