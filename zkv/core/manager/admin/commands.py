@@ -13,7 +13,7 @@ from zkv.core.epochs import RAISED_EPOCH_LIMIT
 from zkv.core.manager.admin.backup_commands import BACKUP_VERBS
 from zkv.core.manager.admin.bulk_changes import RECORD, record
 from zkv.core.manager.admin.capacity import DRAIN_MAX_USAGE, find_shortage
-from zkv.core.manager.admin.full_nodes import explain_full_nodes
+from zkv.core.manager.admin.full_nodes import ONE_SHARD, explain_full_nodes
 from zkv.core.manager.admin.gateway_reports import REPORT_GATEWAY
 from zkv.core.manager.admin.loss_commands import LOSS_VERBS
 from zkv.core.manager.admin.namespace_commands import NAMESPACE_VERBS
@@ -225,6 +225,9 @@ def _advise(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
         suggestion = "adding a node to" if reply["advice"] == "add" else f"removing {reply['node']} from"
         reason = f"a placement file is in use; consider {suggestion} it: {reply['reason']}"
         return {**reply, "advice": "none", "node": None, "reason": reason}
+    is_complete = len(eligible) >= state.settings.replicas
+    if reply["advice"] == "add" and len(state.map.shards) == 1 and is_complete:
+        return {**reply, "advice": "none", "reason": f"{reply['reason']}, but {ONE_SHARD}"}
     return reply
 
 

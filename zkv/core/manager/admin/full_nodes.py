@@ -17,6 +17,9 @@ KEY_CAUSE_FRACTION: Final = 0.5
 """A key is the cause if it makes up this fraction of the shard that fills a node."""
 
 RAISE_LIMIT: Final = "raise the limit with `zkv admin set --memory-limit`"
+ONE_SHARD: Final = (
+    "a further node helps only after you give the cluster more than its one shard (docs/operating/resharding.md)"
+)
 
 
 def explain_full_nodes(
@@ -47,6 +50,7 @@ def explain_full_nodes(
             "largest_key_bytes": report.key_bytes,
             "heavy_shard": shard,
             "heavy_shard_bytes": 0 if shard is None else sizes[shard],
+            "is_only_shard": len(map.shards) == 1,
         }
     return described
 
@@ -62,6 +66,8 @@ def describe_remedy(full: Mapping[str, Any]) -> str:
         remedy = f"work off the jobs of {full['largest_key']}, use several queues"
     elif full["cause"] == "key":
         remedy = f"shrink or delete the key {full['largest_key']}, split it into several keys"
+    elif full.get("is_only_shard"):  # a manager of the last release does not send this field
+        return f"delete keys, or {RAISE_LIMIT}; {ONE_SHARD}"
     else:
         remedy = f"delete keys of shard {full['heavy_shard']}, spread its tuple keys over more partitions"
     return f"{remedy}, or {RAISE_LIMIT}; adding a node gives this {full['cause']} no more room"

@@ -11,7 +11,7 @@ import pytest
 from tests.support.wording import check_wording
 from tests.unit.core.manager.harness import ManagerHarness, boot_of
 from zkv import __version__
-from zkv.core.manager.admin.full_nodes import describe_remedy
+from zkv.core.manager.admin.full_nodes import ONE_SHARD, describe_remedy
 from zkv.core.manager.admin.health import health_apart_from_memory
 from zkv.core.manager.idle_mode import IDLE_TICK_MS
 from zkv.core.manager.shards.heavy_shards import rearrange_around
@@ -227,6 +227,27 @@ def test_node_is_advised_if_ordinary_data_fills_the_nodes() -> None:
     harness.sizes[harness.held("A")[0]] = 9500
     harness.run(2000)
     assert harness.admin("advise")["advice"] == "add", "another node relieves B and C"
+
+
+@pytest.mark.parametrize("size", [8600, 9000], ids=["nearly full", "refusing"])
+def test_full_cluster_with_one_shard_is_advised_to_change_that_before_it_adds_a_node(size: int) -> None:
+    harness = UnevenHarness(shards=1, replicas=3)
+    harness.sizes[0], harness.key_fraction = size, 0.01
+    harness.run(2000)
+    advice = harness.admin("advise")
+    assert advice["advice"] == "none"
+    assert ONE_SHARD in advice["reason"]
+    if size == 9000:
+        assert ONE_SHARD in remarks(harness.manager.status())[-1]
+
+
+@pytest.mark.parametrize(("shards", "expected"), [(1, "none"), (24, "add")])
+def test_busy_cluster_is_advised_to_add_a_node_only_if_it_has_several_shards(shards: int, expected: str) -> None:
+    harness = ManagerHarness("ABC", working=True, shards=shards, replicas=3)
+    for name in "ABC":
+        harness.load[name] = Load(busy_permille=900)
+    harness.run(3000)
+    assert harness.admin("advise")["advice"] == expected
 
 
 def test_cluster_is_healthy_again_when_refusals_end_or_memory_is_freed() -> None:
