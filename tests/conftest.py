@@ -24,6 +24,7 @@ _IS_DEFAULT_TIER = os.environ.get("ZKVTEST_TIERS") == "default" and not os.envir
 pytest_plugins = [
     "pytester",
     "tests.support.costs",
+    "tests.support.many_shards",
     "tests.support.mutations",
     "tests.support.signal_state",
     "tests.support.stalls",

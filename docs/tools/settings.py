@@ -34,7 +34,8 @@ A flag takes precedence over its environment variable. A size is a number of byt
 
 These settings apply to a whole cluster. Pass them as flags to [`zkv start`](commands.md#zkv-start) or
 [`zkv manager`](commands.md#zkv-manager), or by name to [`LocalCluster`](api.md#localcluster). The manager stores them
-and sends them to each node.
+and sends them to each node. The table has the defaults of `zkv manager`. `zkv start` and `LocalCluster` choose
+[their own numbers](../operating/sizing.md#replicas-nodes-and-shards) of nodes and shards.
 
 {cluster}
 

@@ -57,7 +57,8 @@ services:
 
   manager:  # healthy if the whole cluster is, by the check of the image
     <<: *zkv
-    command: zkv manager --bind tcp://0.0.0.0:5550 --state-dir /data/manager --nodes 3 --replicas 3 --amend
+    # One shard is fastest while each node holds all keys. To add nodes later, remove --shards before the first start.
+    command: zkv manager --bind tcp://0.0.0.0:5550 --state-dir /data/manager --nodes 3 --replicas 3 --shards 1 --amend
     environment: *variables
     volumes: [manager:/data, secret:/secret:ro]
     # This makes Compose stop the manager first. Otherwise the stopping nodes would hand all shards to the last one.

@@ -97,10 +97,10 @@ def gateway_flags(given: dict[str, Any]) -> list[str]:
 
 
 def default_variables(given: dict[str, Any], *, is_new: bool) -> dict[str, str]:
-    """Return the defaults that a variable can override. A stored cluster keeps its nodes and shards."""
+    """Return the defaults that a variable can override. A stored cluster keeps its nodes."""
     variables = {"ZKV_BIND": "0.0.0.0"}
     if is_new and not given["shard_map"]:
-        variables |= {"ZKV_NODES": "1", "ZKV_SHARDS": "1"}
+        variables["ZKV_NODES"] = "1"
     return variables
 
 

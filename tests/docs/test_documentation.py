@@ -59,6 +59,13 @@ $ sleep 1000
 """
 
 
+def has_one_shard(page: str) -> bool:
+    """Return whether a page starts a cluster that has no more nodes than replicas."""
+    commands = [command for block in blocks_of(page) if block.kind == "console" for _, command, _ in block.commands]
+    starts = [command for command in commands if re.match(r"zkv (start|scratch)(?! --no-start)", command)]
+    return any(not re.search(r"--rep|--shards|--nodes [4-9]", command) for command in starts)
+
+
 @pytest.mark.parametrize("page", PAGES)
 def test_no_code_is_left_out(page: str) -> None:
     """All that Markdown takes for code is in blocks of a known kind. `text` blocks are not run, so have no commands."""
@@ -117,6 +124,15 @@ def reader(home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Reade
 @pytest.mark.parametrize("page", [pytest.param(page, marks=[pytest.mark.slow] * (page in SLOW)) for page in PAGES])
 def test_page(page: str, reader: Reader) -> None:
     if wrong := reader.repeat_readme() if page == "README.md" else reader.follow(page, SETTINGS.get(page)):
+        pytest.fail("\n".join(wrong), pytrace=False)
+
+
+@pytest.mark.slow
+@pytest.mark.process
+@pytest.mark.parametrize("page", [page for page in PAGES if page.startswith("docs/guide/") and has_one_shard(page)])
+def test_guide_also_works_with_many_shards(page: str, reader: Reader) -> None:
+    """The programs of the guide run on a small scratch cluster, but readers also deploy them on large ones."""
+    if wrong := reader.follow(page, f"ZKV_SHARDS=1024 {SETTINGS.get(page, '')}"):
         pytest.fail("\n".join(wrong), pytrace=False)
 
 

@@ -121,6 +121,9 @@ def status(json_: bool, run_dir: Path | None) -> None:
 New nodes are named with the next free numbers. They join the cluster and receive their share of the shards while it
 keeps serving; with --shard-map, they receive the shards that the file assigns. `zkv admin drain` removes a node.
 
+If the cluster has one shard, a new node receives data only in place of a node that fails or is drained. To spread the
+keys over more nodes, stop the cluster and start it with --shards 1024.
+
 Examples:
 
   zkv launch add                         add one node, without waiting for the rebalance
@@ -181,15 +184,18 @@ def add(
         if not json_:
             echo("requesting machines; the request continues after Ctrl-C, and `zkv launch status` shows it")
     try:
-        nodes = call_launcher(run_dir, do="add", count=count or count_ or 1, **request)["nodes"]
+        reply = call_launcher(run_dir, do="add", count=count or count_ or 1, **request)
     except CommandFailure as error:
         if json_ and isinstance(error.__cause__, LaunchError) and error.__cause__.nodes:
             _print_nodes(error.__cause__.nodes)
         raise
+    nodes = reply["nodes"]
     names = [node["name"] for node in nodes]
     if not json_:
         for node in nodes:
             echo(f"{node['name']} listens on {node['endpoint']} (pid {node['pid']})")
+    if reply.get("note"):  # a launcher of the last release sends none
+        echo(f"Warning: {reply['note']}.", err=True)
     try:
         if wait:
             settled = _wait_for_rebalance(run_dir, names, quiet=json_)

@@ -1,6 +1,7 @@
 """The launcher, which starts and supervises the processes of a cluster for `zkv launch` and `LocalCluster`.
 
 spec               what to start: `ClusterSpec`
+layout             the numbers of nodes and shards of a new cluster
 supervisor         the life cycle that all launchers share: start, monitor, stop
 local_supervisor   runs the processes on this machine
 factory            chooses between the local and the remote supervisor

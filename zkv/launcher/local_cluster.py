@@ -103,11 +103,14 @@ class LocalCluster:
     ) -> None:
         """Start the cluster.
 
-        `nodes` defaults to 5. `replicas` is the number of replicas of each key; it defaults to 3, or to the number of
-        nodes if that is lower. `zones` and `weights` are assigned to the nodes round-robin. `memory_limit` limits the
-        entries of each node, in bytes or as text such as `"256MiB"`. `shard_map` names a JSON file that assigns shards
-        to nodes; the cluster follows changes to the file, which also determines `nodes` and `replicas`. `settings` are
-        cluster settings by name (docs/reference/settings.md), such as `shards=64`, `lease_ms=300` or `eviction="lru"`.
+        `nodes` defaults to 3, or to as many as the other options need. `replicas` is the number of replicas of each
+        key; it defaults to 3, or to the number of nodes if that is lower. The setting `shards` defaults to 1 if there
+        are no more nodes than replicas and `autoscale` is off, and otherwise to 1024 (docs/operating/sizing.md).
+
+        `zones` and `weights` are assigned to the nodes round-robin. `memory_limit` limits the entries of each node, in
+        bytes or as text such as `"256MiB"`. `shard_map` names a JSON file that assigns shards to nodes; the cluster
+        follows changes to the file, which also determines `nodes` and `replicas`. `settings` are cluster settings by
+        name (docs/reference/settings.md), such as `shards=64`, `lease_ms=300` or `eviction="lru"`.
 
         `port` is the manager's port; the default, 0, takes any free one. `manager_restart`, which is on by default,
         restarts a manager that dies. `respawn` replaces a node that dies with a new one of the same name. `autoscale`
@@ -233,6 +236,7 @@ class LocalCluster:
             raise
         self._names = [node["name"] for node in launcher.status["nodes"]]
         self._disturbed = False
+        self._has_given_shards = "shards" in settings
         self.launcher_pid: int = launcher.process.pid
         self.manager: str = launcher.status["manager"]["endpoint"]
         allow(self.manager)  # a test may be isolated later, and this cluster may serve many tests
@@ -411,6 +415,9 @@ class LocalCluster:
         in bytes or as text such as "256MiB", and defaults to the cluster's limit. With `wait`, return only when the
         nodes hold their share of the replicas and no shard is moving.
 
+        If the cluster has one shard, a new node receives data only in place of a node that fails or is drained. A
+        RuntimeWarning says so, unless you have given `shards` yourself.
+
         Raises UsageError or LaunchError, and with `wait` also TimedOut or ManagerUnreachable.
         """
         is_count_valid = count is None or (type(count) is int and count >= 1)
@@ -419,10 +426,12 @@ class LocalCluster:
         timeout_s = seconds(timeout_s)
         limit = None if memory_limit is None else as_bytes(memory_limit)
         request = {"count": count or 1, "zone": zone, "weight": weight, "memory_limit_bytes": limit}
-        nodes = self._modify(do="add", timeout_s=max(timeout_s, 15.0), **request)["nodes"]
-        names = [node["name"] for node in nodes]
+        reply = self._modify(do="add", timeout_s=max(timeout_s, 15.0), **request)
+        names = [node["name"] for node in reply["nodes"]]
         if wait:
             self._wait(timeout_s, healthy=False)
+        if reply.get("note") and not self._has_given_shards:
+            warnings.warn(reply["note"], RuntimeWarning, stacklevel=2)
         return names if count is not None else names[0]
 
     def drain(self, name: str, *, force: bool = False, wait: bool = True, timeout_s: Duration = 60.0) -> None:

@@ -19,6 +19,7 @@ from zkv.errors import LaunchError
 from zkv.launcher.backoff import Backoff
 from zkv.launcher.control.channel import ControlReply
 from zkv.launcher.files.logfile import Announce
+from zkv.launcher.layout import note_on_idle_nodes
 from zkv.launcher.processes import Process
 from zkv.launcher.spec import ClusterSpec, NodeTraits, node_names
 from zkv.runtime.wal.node_directory import has_segments
@@ -187,7 +188,8 @@ class Nodes:
                 why = "; ".join(addition.failures.values())
                 addition.reply.error(why + _started_suffix(started), nodes=self._rows_of(started))
             else:
-                addition.reply.ok(nodes=self._rows_of(started))
+                running = sum(node.state in ("up", "respawning") for node in self._nodes.values())
+                addition.reply.ok(nodes=self._rows_of(started), note=note_on_idle_nodes(self._spec, running))
 
     def _rows_of(self, names: list[str]) -> list[dict[str, Any]]:
         rows = {row["name"]: row for row in self.rows()}

@@ -12,7 +12,9 @@ import pytest
 
 from tests.process.support import WAIT_S, environment, succeed
 from zkv.cli.commands.start import start
+from zkv.launcher import layout
 from zkv.launcher.files.datadir import SPEC_FILE
+from zkv.launcher.spec import ClusterSpec
 from zkv.runtime.transport.secret import CLIENT, SecretText, read_secrets
 
 ROOT = Path(__file__).parents[3]
@@ -46,8 +48,8 @@ def options(tmp_path, monkeypatch, mount):
     return options
 
 
-def test_defaults_are_one_node_one_shard_and_fixed_ports(options):
-    expected = {"nodes": 1, "shards": 1, "bind": "0.0.0.0", "respawn": True, "print_logs": True, "secret": None}
+def test_defaults_are_one_node_and_fixed_ports(options):
+    expected = {"nodes": 1, "shards": None, "bind": "0.0.0.0", "respawn": True, "print_logs": True, "secret": None}
     expected |= {"port": 5550, "heartbeat_port": 5551, "map_port": 5552, "port_range": "5560-5599"}
     expected |= {"gateway_port": 6379, "gateway_hold": "always"}
     given = options(ZKV_INSECURE="1", ZKV_NODES="")
@@ -78,7 +80,6 @@ def test_stored_cluster_keeps_its_size(options, tmp_path):
     (tmp_path / "run" / "data").mkdir(parents=True)
     (tmp_path / "run" / "data" / SPEC_FILE).write_text("{}")
     assert options("--insecure")["nodes"] is None
-    assert "ZKV_SHARDS" not in os.environ
     assert options("--insecure", "--fresh")["nodes"] == 1
 
 
@@ -198,3 +199,14 @@ def test_each_health_check_of_a_compose_file_has_a_start_period(file):
     own_checks = [check for check in checks if "test" in check]
     assert own_checks
     assert all("start_period" in check for check in own_checks)
+
+
+@pytest.mark.default_layout
+def test_manager_of_the_compose_file_gets_the_layout_that_a_launcher_would_choose():
+    import yaml
+
+    services = yaml.safe_load((FOLDER / "compose.cluster.yaml").read_text())["services"]
+    given = dict(re.findall(r"--(nodes|replicas|shards) (\d+)", services["manager"]["command"]))
+    assert int(given["nodes"]) == sum(name.startswith("node") for name in services)
+    assert layout.gets_one_shard(ClusterSpec("/run", int(given["nodes"]), int(given["replicas"])))
+    assert given["shards"] == "1"

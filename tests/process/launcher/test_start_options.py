@@ -144,7 +144,7 @@ def plain(cluster):
 ROWS = {
     "--nodes 2": lambda cluster: has(replicas=2)(cluster) and len(cluster.nodes("name")) == 2,
     "--rep 2": lambda cluster: {len(shard.replicas) for shard in cluster.link.map().shards} == {2},
-    "--rep 6": REFUSED,
+    "--rep 6 --nodes 5": REFUSED,
     "--port 0": lambda cluster: not cluster.processes()["manager"]["endpoint"].endswith(":5550"),
     "--bind 127.0.0.2": lambda cluster: all("//127.0.0.2:" in endpoint for endpoint in cluster.nodes("endpoint")),
     "--bind 0.0.0.0 --no-secure": REFUSED,
@@ -164,11 +164,12 @@ ROWS = {
     "--zones a,b,c": spreads_over_zones,
     "--zones a,b": INEFFECTIVE,
     "--weights 1,2": follows_weights,
+    "--weights 1,2 --nodes 3 --shards 1": INEFFECTIVE,
     "--autoscale 3:5 --autoscale-hold 0 --autoscale-cooldown 0": lambda cluster: eventually(
         lambda: len(cluster.nodes("name")) < 5, "an idle node is drained"
     ),
     "--autoscale 3:5": plain,
-    "--autoscale 6:8": REFUSED,
+    "--autoscale 6:8 --nodes 5": REFUSED,
     "--no-autoscale": plain,
     "--autoscale-hold 1": INEFFECTIVE,
     "--autoscale-cooldown 1": INEFFECTIVE,
@@ -334,8 +335,10 @@ def test_detached_start_fails_if_too_few_nodes_run_for_a_write(tmp_path):
 def check_cluster(row, check, tmp_path):
     # A stall must not remove a node, so the timeout of a failure is the one setting that does not have its default.
     first, *rest = words(row, tmp_path)
+    # The checks need keys that are spread over nodes. A row's own flags override these variables.
+    layout = {} if "--shard-map" in rest else {"ZKV_NODES": "5", "ZKV_SHARDS": "1024"}
     try:
-        succeed("launch", first, *as_flags(NO_FAILOVER), *rest)
+        succeed("launch", first, *as_flags(NO_FAILOVER), *rest, **layout)
         cluster = Started(tmp_path / "run")
         with cluster.kv, cluster.link:
             cluster.kv.put("key", 1)

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.process
 
 GROUP = 54321
 OTHER_USER = 54320
-SMALL = ("--nodes=1", "--port=0", *as_flags(STEADY))
+SMALL = ("--nodes=1", "--shards=1024", "--port=0", *as_flags(STEADY))
 # The user stays root, who may own the interpreter, but has no capabilities and no entry in /etc/passwd.
 POD = f"""
 set -e

@@ -243,7 +243,7 @@ def test_flag_turns_it_off(cluster, tmp_path):
     where = "--run-dir", str(tmp_path / "run")
     try:
         flags = "--nodes=1", "--port=0", "--durability=none", "--insecure", "--no-direct", "--detach"
-        succeed("launch", "start", *flags, *where)
+        succeed("launch", "start", "--shards=1024", *flags, *where)
         (node,) = json.loads(succeed("launch", "status", "--json", *where))["nodes"]
         assert len(own_listeners(node["pid"])) == 1
         assert read(HelloAck, ask(node["endpoint"], DIRECT_HELLO)).echo == DIRECT_HELLO

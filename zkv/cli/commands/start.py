@@ -40,10 +40,10 @@ BRIEF: Final = """\
 Start a cluster: a manager and N storage nodes. The next start resumes it
 with its data.
 
-  zkv start --nodes 5 --rep 3 --detach
+  zkv start --detach
 
 Common options:
-  --nodes N            Number of storage nodes.  [default: 5]
+  --nodes N            Number of storage nodes.  [default: 3]
   --rep K              Replicas of each key, at most N.  [default: 3]
   --detach             Run in the background, until `zkv stop`.
   --fresh              Delete the stored data and start empty.
@@ -87,6 +87,9 @@ are not given keep their values from the last start on this data, except for tho
 --insecure and --durability. Use --fresh to start empty, and --restore to start from a copy or backup. With another
 number of --shards, the start first copies all data into a new cluster.
 
+A new cluster on this machine gets one shard if it has no more nodes than replicas and does not autoscale. That is
+the fastest layout, but further nodes cannot share its data. Any other new cluster gets 1024 shards.
+
 The cluster has a secret, which authenticates and encrypts all connections. Your own commands and programs on this
 machine find it by themselves.
 
@@ -126,7 +129,8 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
     show_envvar=True,
     metavar="N",
     help="Number of storage nodes. If the last start had more, the others are drained.  "
-    "[default: as at the last start, or 5, one per host, or from --shard-map]",
+    "[default: as at the last start, or 3, or as many as --rep, --zones, --weights, --autoscale or --shard-map need; "
+    "with --on, one per host, or 5]",
 )
 @click.option(
     "--rep",
@@ -141,6 +145,16 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
         "Replicas of each key, at most N. K replicas survive K - 1 simultaneous node failures.  [default: as last "
         "given, or 3, or N if that is lower, or from --shard-map]"
     ),
+)
+@click.option(
+    "--shards",
+    type=int,
+    default=None,
+    envvar="ZKV_SHARDS",
+    show_envvar=True,
+    metavar="S",
+    help="Number of shards that keys are hashed to. A change needs downtime.  [default: as at the last start, or 1 if "
+    "there are no more nodes than replicas, or 1024; always 1024 with --autoscale or --on]",
 )
 @click.option(
     "--bind",
@@ -327,7 +341,7 @@ over ssh: it keeps running if the launcher is killed, and the next start reattac
 @click.option("--no-backup", is_flag=True, help="Turn off the --backup-dir of the last start.")
 @remote_options
 @run_dir_option
-@setting_options(ClusterSettings, skip=("nodes", "replicas"))
+@setting_options(ClusterSettings, skip=("nodes", "replicas", "shards"))
 @click.pass_context
 def start(
     context: click.Context,

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from zkv.core.settings import RESET_WARNING, ClusterSettings
 from zkv.errors import SettingError
+from zkv.launcher import layout
 from zkv.launcher.files import switch
 from zkv.launcher.files.datadir import merge_spec_fields, previous_cluster, shards_of
 from zkv.launcher.files.last_start import check_not_missing
@@ -56,6 +58,8 @@ def build_spec(
     A cluster without a `data_dir` inherits only the encryption of the cluster in `unused_data_dir`. A cluster that
     starts empty prefers `last_security`, that of the cluster which it replaces, if that has encryption on.
 
+    A new cluster gets the numbers of nodes and shards that `zkv.launcher.layout` chooses, unless they are given.
+
     A cluster has a secret and syncs each write, unless it `is_temporary`. `insecure` waives that default secret.
 
     `memory_settings` derives the memory limit from `history_bytes`, and is called only if the options have no limit.
@@ -86,10 +90,18 @@ def build_spec(
     if data_dir and loses_secret and options.secure is None:
         check_has_no_users(Path(data_dir))
     usual_durability = "process" if is_temporary else "disk"
+    nodes = resumed.nodes
+    if nodes is None and previous is None and remote is None:
+        nodes = layout.default_nodes(
+            replicas=resumed.replicas,
+            zones=len(set(options.zones)),
+            weights=len(options.weights),
+            autoscale=resumed.fields["autoscale"],
+        )
     stored_fields = merge_spec_fields(
         previous,
         settings,
-        nodes=resumed.nodes,
+        nodes=nodes,
         replicas=resumed.replicas,
         zones=tuple(options.zones) or None,
         weights=tuple(options.weights) or None,
@@ -109,6 +121,8 @@ def build_spec(
         **resumed.fields,
         **launcher_fields,
     )
+    if previous is None and layout.gets_one_shard(spec):
+        spec = replace(spec, settings=spec.settings | {"shards": 1})
     # The launcher checks again. It has better advice for nodes' directories, but would create files on a mount point.
     if data_dir is not None and remote is None and not any(Path(data_dir).glob("server*")):
         check_not_missing(spec, RunDir(Path(run_dir)))
@@ -121,6 +135,8 @@ def build_spec(
         resumed.notes.append("this cluster makes no backups, because it does not inherit the last one's --backup-dir")
     if previous and resumed.replicas is None:
         resumed.notes.extend(_notes_on_replicas(spec, previous.get("replicas", spec.replicas)))
+    if previous and "shards" not in settings:
+        resumed.notes.extend(_notes_on_growth(spec, options))
     return BuiltSpec(spec, previous, resumed.kept, resumed.notes, [RESET_WARNING] if inherits_reset else [])
 
 
@@ -136,6 +152,17 @@ def _notes_on_replicas(spec: ClusterSpec, last: int) -> Iterator[str]:
         )
     elif spec.replicas > last and spec.cluster_settings().eviction != "none":
         yield f"the number of replicas rises from {last} to {spec.replicas}, so the nodes may have to evict keys"
+
+
+def _notes_on_growth(spec: ClusterSpec, options: Options) -> Iterator[str]:
+    """Yield a note if a start asks for nodes that the one shard of its cluster cannot use."""
+    note = None
+    if options.autoscale and spec.autoscale is not None:
+        note = layout.note_on_idle_nodes(spec, max(spec.nodes, spec.autoscale.high))
+    elif spec.resizes:
+        note = layout.note_on_idle_nodes(spec, spec.nodes)
+    if note is not None:
+        yield note
 
 
 def _resizes(options: Options, fields: Mapping[str, Any], previous: Mapping[str, Any]) -> bool:

@@ -1,0 +1,96 @@
+"""A small cluster gets one shard by itself, keeps it, and says how to outgrow it."""
+
+import json
+import shutil
+from itertools import pairwise
+
+import pytest
+
+from tests.process.support import NO_FAILOVER, WAIT_S, as_flags, run, succeed
+from zkv import Client, LocalCluster
+
+pytestmark = [pytest.mark.process, pytest.mark.default_layout]
+
+ITEMS = {f"key{number}": number for number in range(100)}
+
+
+def size_of(health):
+    return len(health["nodes"]), health["replicas"], health["shards"]
+
+
+def test_plain_start_has_one_shard_and_the_advice_for_an_added_node_works(tmp_path):
+    here = {"ZKV_RUN_DIR": str(tmp_path / "run")}
+    start = "launch", "start", "--detach", "--port=0"
+
+    def health():
+        return json.loads(succeed("admin", "status", "--json", **here))
+
+    try:
+        succeed(*start, *as_flags(NO_FAILOVER), **here)
+        assert size_of(health()) == (3, 3, 1)
+        succeed("client", "put", "color", "green", **here)
+
+        added = run("launch", "add", "--wait", "--json", **here)
+        assert added.returncode == 0
+        assert [node["name"] for node in json.loads(added.stdout)["nodes"]] == ["server4"]
+        assert "zkv start --shards 1024" in added.stderr
+        assert sum(node["primaries"] + node["backups"] > 0 for node in health()["nodes"]) == 3
+
+        succeed("launch", "stop", **here)
+        assert run(*start, "--shards", "1024", **here).returncode == 0
+        assert size_of(health()) == (4, 3, 1024)
+        assert all(node["primaries"] for node in health()["nodes"])
+        assert succeed("client", "get", "color", "--raw", **here).strip() == "green"
+        succeed("launch", "add", **here)
+    finally:
+        run("launch", "stop", **here)
+
+
+def test_add_warns_unless_the_node_replaces_a_dead_one(steady_cluster):
+    cluster = steady_cluster()
+    assert size_of(cluster.health()) == (3, 3, 1)
+    with cluster.client(timeout_s=WAIT_S) as kv:
+        kv.mput(ITEMS)
+        cluster.kill(kv.locate("key0"))
+        cluster.add()
+        cluster.wait_healthy()
+        with pytest.warns(RuntimeWarning, match="shards=1024"):
+            assert cluster.add() == "server5"
+        assert kv.mget(list(ITEMS)) == list(ITEMS.values())
+
+
+def test_add_does_not_warn_a_caller_who_has_chosen_one_shard(steady_cluster):
+    assert steady_cluster(nodes=1, shards=1).add() == "server2"
+
+
+@pytest.mark.parametrize("lost", [["plan.json"], ["manager"], ["plan.json", "manager"]], ids=" and ".join)
+@pytest.mark.parametrize(("options", "shards"), [({}, 1), ({"shards": 1024}, 1024)], ids=["one", "many"])
+def test_cluster_keeps_its_shards_without_its_run_directory_and_other_files(tmp_path, options, shards, lost):
+    data = tmp_path / "data"
+    with LocalCluster(2, data_dir=data, **NO_FAILOVER, **options) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+        kv.mput(ITEMS)
+    for path in (data / name for name in lost):
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+    for _ in range(2):  # the second start reads the files that the first has rebuilt
+        with LocalCluster(data_dir=data) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+            assert size_of(cluster.health()) == (2, 2, shards)
+            assert kv.mget(list(ITEMS)) == list(ITEMS.values())
+
+
+def test_dump_loads_from_many_shards_into_the_default_and_back(steady_cluster, tmp_path):
+    clusters = [steady_cluster(nodes=1, shards=1024), steady_cluster(nodes=1), steady_cluster(nodes=2, replicas=1)]
+    assert [cluster.health()["shards"] for cluster in clusters] == [1024, 1, 1024]
+    with Client(clusters[0].manager, timeout_s=WAIT_S) as kv:
+        kv.mput(ITEMS)
+        for number in range(20):
+            kv.queue(f"queue{number}").put(number)
+    for index, (source, target) in enumerate(pairwise(clusters)):
+        file = str(tmp_path / f"{index}.zkv")
+        assert run("admin", "dump", file, ZKV_MANAGER=source.manager).returncode == 0
+        assert run("admin", "load", file, ZKV_MANAGER=target.manager).returncode == 0
+        with Client(target.manager, timeout_s=WAIT_S) as kv:
+            assert kv.mget(list(ITEMS)) == list(ITEMS.values())
+            assert [kv.queue(f"queue{number}").counts()["ready"] for number in range(20)] == [1] * 20
