@@ -11,6 +11,7 @@ them; otherwise a background thread of the writer syncs once a second.
     directory_lock    claims the directory for one node
     previous_run      what earlier runs have left in the directory
     needed_segments   the active and the finished segments, and their descriptors
+    zero_tail         the zeros that make the syncs of the active segment cheaper
     retired_segments  the segments that wait for their deletion
     extent_file       records how much of the WAL is on disk
     sync_thread       the background thread of the writer

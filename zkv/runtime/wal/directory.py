@@ -5,8 +5,10 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import time
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from zkv.errors import UsageError
 from zkv.migrations.node_directories import convert_node_directory, stored_format
@@ -21,6 +23,9 @@ from zkv.runtime.wal.segments import FORMAT_LINE, INCOMPLETE, segment_name
 
 logger = logging.getLogger("zkv.node")
 
+TIMESTAMP_NS: Final = 2 * 10**9
+"""Two changes of a directory may get the same timestamp if they are less than this apart."""
+
 
 class WalDirectory:
     """The files of one WAL, apart from the content of its segments and its extent. The methods raise OSError."""
@@ -34,6 +39,9 @@ class WalDirectory:
         self.path = path
         self.lock = lock
         self._options = options
+        self._name = str(path)
+        self._linked_at: tuple[int, int] | None = None
+        """The directory's inode and time of change when `check_linked` last inspected the segment."""
         make_directory(path)
         if stored_format(path) is None:
             _check_not_foreign(path)
@@ -81,6 +89,26 @@ class WalDirectory:
             raise FileNotFoundError(errno.ENOENT, "its files were deleted or replaced")
         for name in ("format", "extent"):
             os.stat(f"{self.path}/{name}")
+
+    def check_linked(self, number: int, fd: int) -> None:
+        """Raise OSError if the active segment, which is open as `fd`, was deleted or replaced. Call it after a sync.
+
+        Either would change the directory, so the segment is inspected only then. After an inspection, Linux gives the
+        file a new timestamp with its next write, and some file systems store that in the next sync.
+        """
+        try:
+            status = os.stat(self._name)
+        except FileNotFoundError:  # the directory was deleted or moved
+            self._linked_at = None
+        else:
+            state = status.st_ino, status.st_ctime_ns
+            if state == self._linked_at:
+                return
+            is_settled = time.time_ns() - status.st_ctime_ns > TIMESTAMP_NS
+            self._linked_at = state if is_settled else None
+        if not os.fstat(fd).st_nlink:
+            self._linked_at = None
+            raise FileNotFoundError(errno.ENOENT, f"{segment_name(number)} was deleted")
 
     def check_sizes(self, needed: list[tuple[int, int]], first: int, watchdog: DiskWatchdog) -> None:
         """Raise OSError if a segment from number `first` on is missing, or shorter than its (number, bytes) says."""

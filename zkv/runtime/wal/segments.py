@@ -21,6 +21,9 @@ The first such body of a segment is the *segment header*: the node's state apart
 A body may instead be a `Checkpoint`: the byte `c1`, the oldest segment that a replay needs, and the WAL's creation time
 in nanoseconds (two u64). Checkpoints let a copy be verified without `extent`. A node begins each new segment with one,
 but the segments that `zkv.migrations.node_directories` has converted have none.
+
+A segment that a node is writing, or was writing when it crashed or its WAL failed, may end with zeros
+(`zkv.runtime.wal.zero_tail`).
 """
 
 from __future__ import annotations
@@ -48,6 +51,10 @@ RECORD_HEADER: Final = Struct("<II")
 """The length and CRC-32 of a record's body."""
 PREDECESSOR: Final = Struct("<QQ")
 """The number and size of the preceding segment."""
+ZERO_TAIL_BYTES: Final = 256 * 1024
+"""The most zeros that a node writes after the records of a segment."""
+_SECTOR_BYTES: Final = 512
+"""A disk writes at least this much atomically."""
 _EXTENT: Final = Struct("<QQQ")
 _CLOSED: Final = b"\x01"
 """Follows the extent of a closed WAL."""
@@ -223,13 +230,22 @@ def read_segments(
             continue
         if file is None:
             raise WalDamaged(f"segment {number} of {directory} is missing")
-        size = file.stat().st_size
+        # The last segment may be the active one. The loader checks that it reaches the end of the copy.
+        size = file.stat().st_size if number + 1 in numbers else _size_without_zeros(file)
         end = yield from read_segment(number, file)
         if end < size:
             raise WalDamaged(f"{file} is damaged at byte {end:,} of {size:,}")
         following = files.get(number + 1) if number + 1 in numbers else None
         if following is not None and _predecessor(following) != PREDECESSOR.pack(number, size):
             raise WalDamaged(f"{file} was truncated")
+
+
+def _size_without_zeros(file: Path) -> int:
+    """Return the size of a segment without the zeros at its end, some of which may belong to its last record."""
+    with file.open("rb") as stream:
+        size = stream.seek(0, os.SEEK_END)
+        begin = stream.seek(max(0, size - ZERO_TAIL_BYTES))
+        return begin + len(stream.read(size - begin).rstrip(b"\0"))
 
 
 def _predecessor(file: Path) -> bytes:
@@ -263,6 +279,16 @@ def _scan(file: Path) -> _Scan:
         else:
             has_header = True
     return _Scan(end, has_header, checkpoint)
+
+
+def _written_size(file: Path) -> int:
+    """Return the size of a segment's records if only zeros follow them, and otherwise the size of the file."""
+    size = file.stat().st_size
+    least = _size_without_zeros(file)
+    if least == size:
+        return size
+    end = _scan(file).end
+    return end if end >= least else size
 
 
 def created_ns_of(file: Path) -> int:
@@ -330,7 +356,7 @@ class WalReader:
                 self.created_ns = newest.created_ns
             else:
                 first = extent.first if trusts_extent else 0
-            self.sizes = {number: size for number, size in sizes.items() if number >= first}
+            self.sizes = {number: _written_size(self.files[number]) for number in sizes if number >= first}
             return
         last, tail = self._synced_end(sizes) if trusts_extent else self._copied_end(sizes)
         if tail.checkpoint is not None:
@@ -384,17 +410,20 @@ class WalReader:
 
     def _is_torn(self, number: int, end: int, size: int) -> bool:
         """Return whether the bytes after `end` are at most one unfinished record, and not a corrupted one."""
+        with self.files[number].open("rb") as stream:
+            begin = stream.seek(max(end, PREDECESSOR.size))
+            rest = stream.read()
+        written = len(rest.rstrip(b"\0"))
+        if not written:  # the next record had not replaced the zeros when they were copied, or the power failed
+            return True
         if (number, end) < self.extent.end <= (number, size):  # the invalid bytes had been synced
             return False
-        with self.files[number].open("rb") as stream:
-            stream.seek(max(end, PREDECESSOR.size))
-            rest = stream.read()
         if len(rest) < RECORD_HEADER.size:  # the record's header is unfinished
             return True
+        # A write over zeros can stop only at the end of a sector. Zeros before that may be a part of the record.
+        rest_of_sector = -(begin + written) % _SECTOR_BYTES
         length, _ = RECORD_HEADER.unpack_from(rest)
-        if length > len(rest) - RECORD_HEADER.size:  # its body is unfinished
-            return True
-        return not rest.strip(b"\0")  # a power failure can leave zeros
+        return RECORD_HEADER.size + length > min(written + rest_of_sector, len(rest))  # its body is unfinished
 
     def _continues(self, number: int, size_before: int) -> bool:
         """Return whether a segment confirms the size of its predecessor, which detects truncation at a record

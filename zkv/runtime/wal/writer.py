@@ -60,6 +60,7 @@ from zkv.runtime.wal.segments import (
 )
 from zkv.runtime.wal.space import NoRoom, WalReserves
 from zkv.runtime.wal.sync_thread import SyncThread
+from zkv.runtime.wal.zero_tail import SMALL_BYTES, ZeroTail
 
 logger = logging.getLogger("zkv.node")
 
@@ -106,6 +107,7 @@ class WalWriter:
         self.is_incomplete = found.is_incomplete
         """Whether the directory is marked as incomplete, so that no later run treats it as up to date (SAFETY 35)."""
         self.segments = NeededSegments(self.path, found.sizes)
+        self._zeros = ZeroTail()
         self._extent = ExtentFile(self.path)
         self.retired = RetiredSegments(self.directory, self._extent, self.segments.lock)
         self._roll_at = 0
@@ -272,8 +274,10 @@ class WalWriter:
     def sync(self) -> None:
         """Flush all appends to disk before returning. An I/O error sets `failure`."""
         if self.failure is None:
-            with self._catch_io_errors():
+            try:
                 self._sync()
+            except OSError as error:
+                self.fail(_reason(error))
 
     def request_sync(self) -> None:
         """Make the background thread sync immediately."""
@@ -295,6 +299,7 @@ class WalWriter:
         self._is_roll_claimed = False
 
     def _roll(self, header: bytes) -> None:
+        self._zeros.remove(self.segments.active_bytes)
         file = self.directory.file(self.segments.active + 1)
         start = PREDECESSOR.pack(self.segments.active, self.segments.active_bytes) + self._checkpoint() + framed(header)
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC
@@ -331,12 +336,20 @@ class WalWriter:
 
     def _write(self, record: bytes, *, both_reserves: bool) -> None:
         """Append a record to the active segment. Raises NoRoom, or another OSError."""
+        fd = self.segments.fd
+        begin = self.segments.active_bytes
+        end = begin + len(record)
+        if end >= self._zeros.end:
+            self._zeros.remove(begin)
+            if self.durability == "disk" and len(record) <= SMALL_BYTES and not self.room.is_short:
+                self._zeros.add(fd, begin)
         try:
-            self._write_to(self.segments.fd, record, both_reserves=both_reserves)
+            self._write_to(fd, record, both_reserves=both_reserves)
         except NoRoom:
-            os.ftruncate(self.segments.fd, self.segments.active_bytes)
+            self._zeros.remove(begin)
+            os.ftruncate(fd, begin)
             raise
-        self.segments.active_bytes += len(record)
+        self.segments.active_bytes = end
         self._unmeasured_bytes += len(record)
 
     def _write_to(self, fd: int, content: bytes, *, both_reserves: bool) -> None:
@@ -372,18 +385,16 @@ class WalWriter:
                 number = self.segments.active
                 upto = (number, self.segments.active_bytes)
             synced_number, _ = self._synced
-            with self._catch_io_errors():
-                try:
-                    for former in finished:
-                        sync_file(former, data_only=True)
-                finally:
-                    close_all(*finished)
+            try:
+                if finished:
+                    _sync_and_close(finished)
                 if upto > self._synced:
                     sync_file(fd, data_only=True)
-                    if not os.fstat(fd).st_nlink:
-                        raise FileNotFoundError(errno.ENOENT, f"{self.directory.file(number).name} was deleted")
+                    self.directory.check_linked(number, fd)
                 if number > synced_number:
                     sync_path(self.path)  # a new file is durable only once its directory entry is
+            except OSError as error:
+                self.fail(_reason(error))
             if self.failure is not None:
                 # The kernel reports a failed sync once and drops the data, so a later success proves nothing.
                 raise OSError(errno.EIO, self.failure)
@@ -413,6 +424,7 @@ class WalWriter:
             written = os.fstat(self.segments.fd)
         with self.watchdog.checks:
             self.directory.check_files(active, written)
+            self._zeros.check()
         self.directory.check_sizes(needed, self.rewritten_from, self.watchdog)
 
     def check(self) -> None:
@@ -480,6 +492,7 @@ class WalWriter:
             self.directory.record_format()  # the file may have been lost
             self.directory.record_options()
             self._lock.sign(is_copy=self.is_copy)
+            self._zeros.forget()
             self.segments.abandon_active()
             self._roll(header)
             self.rewritten_from = self.segments.active
@@ -508,6 +521,7 @@ class WalWriter:
             if self.failure is None:
                 with self.watchdog.event_loop, self._catch_io_errors():
                     self._check_files()
+                    self._zeros.remove(self.segments.active_bytes)
                     self._sync_and_record(is_closed=True)
             if self.failure is not None:
                 logger.error("the WAL in %s is not up to date: %s", self.path, self.failure)
@@ -520,6 +534,14 @@ class WalWriter:
             with suppress(OSError):
                 self.directory.remove_wal()
         self._lock.release()
+
+
+def _sync_and_close(descriptors: list[int]) -> None:
+    try:
+        for fd in descriptors:
+            sync_file(fd, data_only=True)
+    finally:
+        close_all(*descriptors)
 
 
 def _reason(error: OSError) -> str:
