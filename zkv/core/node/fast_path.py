@@ -582,7 +582,7 @@ class FastPath:
         if max(part.shards, default=wire.NOW) >= len(self.primary.bases):  # it names no shard, or an unknown one
             return False
         stream.accept(seq)
-        self.backup.apply_single_write(source, sender, seq, committed, part)
+        self.backup.apply_single_write(source, sender, seq, committed, part, frame)
         self.manager_link.peer_silence.record_activity(sender, self.state.now_ms)
         return True
 

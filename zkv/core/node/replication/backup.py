@@ -30,6 +30,7 @@ from zkv.core.node.storage.watch_pins import Event
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import (
+    PARTS_OFFSET,
     Ack,
     ActivePart,
     AdoptPart,
@@ -120,11 +121,14 @@ class Backup:
         # Drop the batches that were kept for a takeover, up to the sender's commit point.
         self.release(header, committed)
 
-    def apply_single_write(self, route: Address, sender: int, seq: int, committed: int, part: WritesPart) -> None:
+    def apply_single_write(
+        self, route: Address, sender: int, seq: int, committed: int, part: WritesPart, frame: bytes
+    ) -> None:
         """Apply a stream's next batch for the fast path. It holds one part and was created under the current map."""
         state = self.state
         self._acks_due[sender] = route
         state.storage.apply(part)
+        state.wal.share_packed((part,), frame[PARTS_OFFSET:])
         # A client waits for this backup, so background work must slow down. Longer parts may be those of a flush, and
         # the primary's own removals have no client.
         if len(part.keys) <= FEW_ROWS and part.client != SYSTEM:  # as in `_apply_writes`
@@ -176,6 +180,7 @@ class Backup:
                     self._apply_results(stream, part)
         if kept:
             state.storage.tails.keep(header.sender, seq, kept)
+            state.wal.share_packed(parts, frame[PARTS_OFFSET:])
 
     def _in_order(self, stream: InStream, seq: int) -> bool:
         """Accept batch `seq` if it is the next one. Return False for a gap or a duplicate (SAFETY 7)."""

@@ -268,7 +268,11 @@ class Primary:
                 parts = join_steps(group.parts)
             else:
                 parts = group.parts
-            packed = packed_parts(parts) if group.receivers else b""
+            packed = b""
+            if group.receivers:
+                packed = packed_parts(parts)
+                if not group.suffixes:  # `Storage.apply_appends` decides in which form appends are logged
+                    state.wal.share_packed(group.parts, packed)
             if not group.pending:
                 self.commits.uncommitted_groups += 1
             seqs = tuple([state.peers.send_batch(peer, packed) for peer in group.receivers])

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import inf
+from operator import is_
 from typing import NamedTuple
 
-from zkv.core.node.storage.wal_records import WalRecord
+from zkv.core.node.storage.wal_records import WalRecord, pack_records
 
 
 class DiskStatus(NamedTuple):
@@ -52,6 +54,9 @@ class WalBuffer:
         """How many of them are as durable as the node's durability demands."""
         self.stored_users: int | None = None
         """The digest of the table of users that the runtime has stored, or None if it stores none."""
+        self._packed = b""
+        self._packed_count = 0
+        """The packed form of the first records, and their number, if a batch has provided it."""
         self._synced = 0
         self._wants_sync = False
 
@@ -64,12 +69,21 @@ class WalBuffer:
         """Replace the record that was just added with another form of it."""
         self.records[-1] = record
 
-    def take(self) -> list[WalRecord]:
-        """Remove and return the records of the next append. There must be some."""
+    def share_packed(self, parts: Sequence[WalRecord], packed: bytes) -> None:
+        """Keep the body of a batch if its parts are all the records so far. The WAL has the same encoding."""
+        if len(parts) == len(self.records) and all(map(is_, parts, self.records)):
+            self._packed = packed
+            self._packed_count = len(parts)
+
+    def take(self) -> tuple[list[WalRecord], bytes]:
+        """Remove the records of the next append, and return them with their packed form. There must be some."""
         records = self.records
+        packed = self._packed if self._packed_count == len(records) else pack_records(records)
         self.records = []
+        self._packed = b""
+        self._packed_count = 0
         self.appends += 1
-        return records
+        return records, packed
 
     @property
     def last_append(self) -> int:

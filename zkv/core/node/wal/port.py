@@ -274,11 +274,11 @@ class WalPort:
         """Remove and return the records that the node has produced since the last call, if there are any."""
         if not self.state.wal.records:
             return None
-        records = self.state.wal.take()
+        records, body = self.state.wal.take()
         overflow = self.state.storage.overflow
         spillable_bytes = spillable_bytes_in(records) if overflow.max_bytes else 0
         overflow.appending_bytes += spillable_bytes
-        return Append(pack_records(records), records, self._open_ends(), spillable_bytes)
+        return Append(body, records, self._open_ends(), spillable_bytes)
 
     def _open_ends(self) -> Sequence[StaleCopy]:
         stale = self.state.storage.stale
@@ -340,6 +340,11 @@ class WalPort:
         """Return whether the key of some `old` entry still has a value. If not, `compact` needs hardly any room."""
         store = self.state.storage.store
         return not all(is_tombstone(store.entry(shard, key)) for shard, key, _, _ in old)
+
+    @property
+    def has_chains(self) -> bool:
+        """Whether some appends to values were logged as suffixes, and have not been compacted (SAFETY 41)."""
+        return bool(self.state.storage.chains)
 
     def first_append(self) -> Append:
         """Return the header with which a rewrite begins. The runtime reports it to `on_appended` if that starts."""

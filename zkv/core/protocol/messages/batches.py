@@ -279,6 +279,8 @@ PART_TYPES: Final[dict[int, type[Part]]] = {
     67: PinsPart,
 }
 """The number that precedes a part on the wire and in the WAL -> its type. Other WAL records use the rest."""
+PARTS_OFFSET: Final = wire.HEADER.size + wire.STREAM.size
+"""Where the parts begin in the frame of a BATCH."""
 _EVENT_COLUMNS: Final = ("event_shards", "versions", "kinds", "keys", "values", "expiries")
 _NUMBER_OF: Final = {part: number for number, part in PART_TYPES.items()}
 CODECS.factories.update(dict.fromkeys(PART_TYPES.values(), as_array))
@@ -297,7 +299,7 @@ def packed_parts(parts: Iterable[Part]) -> bytes:
 def read_parts(frame: bytes) -> list[Part]:
     """Return the parts of a BATCH. Raises one of `wire.UNPARSABLE`."""
     parts = []
-    for number, *fields in wire.decode_body(frame, wire.HEADER.size + wire.STREAM.size):
+    for number, *fields in wire.decode_body(frame, PARTS_OFFSET):
         if type(number) is not int or number not in PART_TYPES:
             raise Malformed(f"unknown batch part {number}")
         parts.append(CODECS[PART_TYPES[number]].decode(fields))
@@ -332,7 +334,7 @@ def read_single_write(frame: bytes) -> tuple[int, int, WritesPart] | None:
     Raises one of `wire.UNPARSABLE`.
     """
     seq, committed = wire.STREAM.unpack_from(frame, wire.HEADER.size)
-    parts = wire.decode_body(frame, wire.HEADER.size + wire.STREAM.size)
+    parts = wire.decode_body(frame, PARTS_OFFSET)
     if len(parts) != 1 or parts[0][0] != _NUMBER_OF[WritesPart]:
         return None
     return seq, committed, CODECS[WritesPart].decode(parts[0][1:])
