@@ -1,7 +1,8 @@
 """Compact a node's WAL incrementally, keeping it below twice the size of the live data plus one segment.
 
 Compaction reads the oldest segment, appends again those entries that are still the newest for their keys, and retires
-the segment. It starts when the WAL exceeds `SIZE_RATIO` times the live data.
+the segment. It starts when the WAL exceeds `SIZE_RATIO` times the live data. A node with little data appends all its
+entries from memory instead, and retires the finished segments unread.
 
 In the worst case all old segments are live, and must be copied before any space is reclaimed. Compaction therefore
 processes `PACE` bytes for each byte that is written in the meantime. If it falls behind, large requests and batches
@@ -17,7 +18,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from functools import partial
 from math import inf
 from typing import Final
@@ -34,6 +35,8 @@ logger = logging.getLogger("zkv.node")
 
 SIZE_RATIO: Final = 1.4
 """Compaction starts when the WAL exceeds this multiple of the live data, plus half a segment."""
+LIVE_SHARE: Final = 0.25
+"""If the live data is at most this part of a segment, compaction copies it from memory."""
 PACE: Final = 4
 """Bytes to compact for each byte of new writes while compaction is in progress."""
 STEP_S: Final = 0.002
@@ -184,7 +187,35 @@ class Compactor:
                 yield from self._queue.until_done()
             if not wal.segments.finished:
                 return  # there is no room for a header
-            yield from self.compact_oldest()
+            if self._has_little_data():
+                yield from self._replace_finished()
+            else:
+                yield from self.compact_oldest()
+
+    def _has_little_data(self) -> bool:
+        """Return whether it is much less work to append all entries than to search the finished segments for them."""
+        wal = self._wal
+        node = self._node
+        if node.reads_values:  # some values may be only in those segments
+            return False
+        if node.has_chains:  # only `compact_oldest` makes the node forget them
+            return False
+        if wal.room.is_short or wal.reserves.has_hidden_limit:  # `compact_oldest` asks for room before each append
+            return False
+        _, oldest_bytes = wal.segments.finished[0]
+        return node.live_bytes() <= LIVE_SHARE * min(oldest_bytes, writer.SEGMENT_BYTES)
+
+    def _replace_finished(self) -> Iterator[None]:
+        """Append all entries, and then retire the segments that were finished before that began."""
+        wal = self._wal
+        first = wal.segments.active
+        for _ in self._node.rewrite():
+            size = yield from self.append(both_reserves=True)
+            self._owed_bytes -= int(size / LIVE_SHARE)
+            if self._node.reads_values:  # overflow was turned on, and `rewrite` would wait for values from disk
+                return
+        yield from self._queue.retire(first, partial(wal.retire, first))
+        yield
 
     def compact_oldest(self) -> Iterator[None]:
         """Compact and retire the oldest segment. Raises WalDamaged.
@@ -207,12 +238,16 @@ class Compactor:
         yield from self._queue.retire(number + 1, partial(wal.retire, number + 1))
         yield
 
-    def append(self, *, both_reserves: bool) -> Iterator[None]:
-        """Queue the node's records, and yield until more may follow. If room is short, they are written first."""
-        self._queue.append(both_reserves=both_reserves)
+    def append(self, *, both_reserves: bool) -> Generator[None, None, int]:
+        """Queue the node's records, yield until more may follow, and return their size.
+
+        If room is short, they are written first.
+        """
+        size = self._queue.append(both_reserves=both_reserves)
         yield
         if self._queue.bytes >= QUEUED_BYTES or self._wal.room.is_short:
             yield from self._queue.until_done()
+        return size
 
     def _wait_for_room(self, entries: Sequence[EntryRow]) -> Iterator[None]:
         has_warned = False

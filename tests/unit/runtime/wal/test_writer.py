@@ -23,7 +23,7 @@ from zkv.errors import UsageError
 from zkv.runtime.wal import compaction, directory_lock, writer
 from zkv.runtime.wal.compaction import Compactor
 from zkv.runtime.wal.maintenance import Maintenance
-from zkv.runtime.wal.segments import WalDamaged
+from zkv.runtime.wal.segments import WalDamaged, WalReader
 from zkv.runtime.wal.space import NoRoom
 from zkv.runtime.wal.writer import WalWriter
 
@@ -253,8 +253,10 @@ def test_append_on_full_disk_is_undone_and_can_be_repeated(tmp_path, monkeypatch
 
 
 @pytest.mark.extended
-def test_compaction_bounds_wal_size_and_keeps_all_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("live_share", [0, 1], ids=["from segments", "from memory"])
+def test_compaction_bounds_wal_size_and_keeps_all_entries(tmp_path, monkeypatch, live_share) -> None:
     """Keys are overwritten and deleted repeatedly, and then recovered."""
+    monkeypatch.setattr(compaction, "LIVE_SHARE", live_share)
     monkeypatch.setattr(writer, "SEGMENT_BYTES", 20_000)
     monkeypatch.setattr(writer, "SYNC_S", 0.01)
     bench = Bench(s="P", t="P")
@@ -330,7 +332,35 @@ def test_compaction_catches_up_although_every_step_writes(tmp_path: Path, monkey
     assert not compactor.is_behind
 
 
+def test_compaction_of_little_data_reads_no_segment_and_survives_a_crash_at_each_step(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(writer, "SEGMENT_BYTES", 8000)
+    monkeypatch.setattr(WalWriter, "_sync_in_background", lambda _: None)
+    monkeypatch.setattr(WalWriter, "read", lambda *_: pytest.fail("a segment was read"))
+    bench = Bench(s="P", t="P")
+    node = bench.node("P")
+    enable_wal(node)
+    wal = WalWriter(tmp_path, durability="disk")
+    wal.begin(node.wal.segment_header())
+    compactor = compactor_of(wal, node.wal)
+    bench.put("P", ["written once", "deleted"], ["first", "first"])
+    for step in range(200):
+        bench.put("P", [f"key{step % 4}"], [f"{step} " * 20], watermark=step)
+        if step == 100:
+            bench.delete("P", ["deleted"])
+        body = take_records(node)
+        wal.append(body, node.wal.segment_header)
+        compactor.step(len(body), 1000.0 * step)
+        wal.check()
+        reader = WalReader(tmp_path, is_original=True)
+        other = Node("P", node.boot + 1, "tcp://P:2", disk=True)
+        other.wal.recover(reader.records(), 0.0, newest=reader.newest_header())
+        assert other.state.storage.store.tables == node.state.storage.store.tables
+    assert wal.segments.oldest() > 2
+    wal.close()
+
+
 def test_compaction_keeps_damaged_segment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(compaction, "LIVE_SHARE", 0)
     monkeypatch.setattr(writer, "SEGMENT_BYTES", 1000)
     bench = Bench(s="P", t="P")
     node = bench.node("P")
