@@ -7,7 +7,7 @@
 - `promises`: holds the acknowledgements and tails of a backup until its WAL has their entries.
 - `acks`: handles the backups' acknowledgements at the primary, and retransmits lost batches.
 - `groups`: the shards that share their backups, and therefore their batches and commit point.
-- `joined_steps`: joins the small steps of a transaction in a batch.
+- `joined_steps`: joins the small steps and calls of a request in a batch.
 - `lease_renewal`: requests and grants the leases that allow a primary to serve (`peers.leases`).
 - `read_leases`: the leases that allow a backup to serve reads.
 - `takeover`: how a primary activates a shard after its epoch has changed.

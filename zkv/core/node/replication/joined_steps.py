@@ -1,4 +1,6 @@
-"""Send the small steps of a transaction in many shards as one part, because each part has a fixed cost at a backup.
+"""Send the small steps of a request as one part, because each part has a fixed cost at a backup.
+
+Such steps are those of a transaction in many shards, or the calls of many callers on collections.
 
 The rows keep their order, their identities and their results, so the backup stores the same (SAFETY 42).
 """
@@ -7,10 +9,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from itertools import chain, groupby
-from typing import Any
+from typing import Any, Final
 
+from zkv.core.keys import is_member
 from zkv.core.node.storage.store import FEW_ROWS, is_record
+from zkv.core.node.storage.watch_history import SYSTEM
 from zkv.core.protocol.messages import Part, WritesPart
+
+CALL_ROWS: Final = 16
+"""For a call that writes more entries, the fixed cost of its part does not matter."""
 
 
 def join_steps(parts: Iterable[Part]) -> list[Part]:
@@ -26,15 +33,17 @@ def join_steps(parts: Iterable[Part]) -> list[Part]:
 
 
 def _writer_of_small_step(part: Part) -> tuple[int, int, int] | None:
-    """Return the client, batch and watermark of a part that is a small step of a transaction, or else None."""
+    """Return the client, batch and watermark of a part that is a small step, or else None."""
     if type(part) is not WritesPart:
         return None
     if not part.indices:
         return None  # `_concatenated` needs the index of each row
-    # A step is recognised by its last row, which writes the transaction's record or intent.
-    if len(part.keys) > FEW_ROWS or not is_record(part.keys[-1]):
-        return None
-    return part.client, part.batch, part.watermark
+    keys = part.keys
+    if is_record(keys[-1]):  # the step of a transaction ends with its record or intent
+        is_small = len(keys) <= FEW_ROWS
+    else:  # a call begins with a member of its collection
+        is_small = len(keys) <= CALL_ROWS and is_member(keys[0]) and part.client != SYSTEM
+    return (part.client, part.batch, part.watermark) if is_small else None
 
 
 def _concatenated(parts: Sequence[WritesPart]) -> WritesPart:
