@@ -1,8 +1,8 @@
 """Decide which steps of a simulated node are those of `zkv.runtime.node.server.NodeServer.serve_direct`.
 
 After a full step that has used a direct connection, a real node serves only its direct connections for a while. In
-those *direct steps* the core gets no events but `Logged`, and the WAL gets no upkeep. An event rules
-out the core's quiet step, so a node with a WAL takes that step only in this loop.
+those *direct steps* the core gets no events but `Logged`, and the WAL gets no upkeep. Any other event
+rules out the core's quiet step, so a node with a WAL takes that step only in this loop.
 """
 
 from __future__ import annotations

@@ -35,6 +35,13 @@ def step(bench, frames, pid="P", **how):
     return [frame[wire.KIND_OFFSET] for _, frame in bench.node(pid).step(frames, bench.clock_ms(pid), **how)]
 
 
+def test_throttle_holds_a_batch_of_the_same_step():
+    bench = quiet()
+    held = bench.hold(kind="BATCH").held
+    bench.put("P", S, "new")
+    assert wire.ACK not in step(bench, [(held[0].source, held[0].data)], "B", events=[THROTTLE])
+
+
 def request_ends_idle_mode():
     bench = quiet()
     bench.advance(IDLE_AFTER_MS)
@@ -44,13 +51,20 @@ def request_ends_idle_mode():
     return not bench.node("P").manager_link.is_idle
 
 
-def throttled_backup_waits(*, is_same_step=True):
+def throttled_backup_waits():
     bench = quiet()
     held = bench.hold(kind="BATCH").held
     bench.put("P", S, "new")
-    if not is_same_step:
-        step(bench, [], "B", events=[THROTTLE])
-    return wire.ACK not in step(bench, [(held[0].source, held[0].data)], "B", events=[THROTTLE] * is_same_step)
+    step(bench, [], "B", events=[THROTTLE])
+    return wire.ACK not in step(bench, [(held[0].source, held[0].data)], "B")
+
+
+def throttle_ends_quiet():
+    bench = quiet()
+    step(bench, [], events=[THROTTLE._replace(is_compaction_behind=False)])
+    assert bench.node("P").state.timer.quiet_until_ms
+    step(bench, [], events=[THROTTLE])
+    return not bench.node("P").state.timer.quiet_until_ms
 
 
 def all_frames_are_handled():
@@ -142,13 +156,13 @@ def request_ends_quiet(*, is_marked_again=False):
 
 CASES = [
     (Node, "step", "is_quiet = now_ms < state.timer.quiet_until_ms and ", "is_quiet = ", request_ends_idle_mode),
-    (Node, "step", " and not events", "", throttled_backup_waits),
-    (Node, "step", "len(frames) == 1", "frames", all_frames_are_handled),
+    (Node, "step", "type(event) is not Logged", "False", throttle_ends_quiet),
+    (Node, "step", "len(frames) + len(events) == 1", "frames", all_frames_are_handled),
     (Node, "step", " or state.storage.store.expiry.count", "", expiration_runs),
-    (Node, "step", "if now_ms < state.timer.quiet_until_ms and ", "if ", requested_tick_runs),
+    (Node, "step", " and now_ms < state.timer.quiet_until_ms and ", " and ", requested_tick_runs),
     (Node, "step", " and not self.resolver.steps.unreported", "", decision_is_sent),
     (Node, "_has_work", "if self.work_queue:", "if False:", queued_work_continues),
-    (Node, "_has_work", "self.work_queue.is_throttled", "False", lambda: throttled_backup_waits(is_same_step=False)),
+    (Node, "_has_work", "self.work_queue.is_throttled", "False", throttled_backup_waits),
     (
         Node,
         "_has_work",

@@ -68,7 +68,10 @@ QUIET_COUNTERS: Final = {
     wire.ACK: "acknowledgements in quiet steps",
 }
 """Kind of frame -> the counter of the quiet steps that a node without a WAL has taken for it."""
-QUIET_WAL_COUNTERS: Final = {kind: f"{counter} with a WAL" for kind, counter in QUIET_COUNTERS.items()}
+QUIET_WAL_COUNTERS: Final = {
+    **{kind: f"{counter} with a WAL" for kind, counter in QUIET_COUNTERS.items()},
+    None: "ends of syncs in quiet steps",
+}
 WITHHELD_SHARES: Final = (0.0, 0.5)
 """The shares of its frames that a node may keep from the fast path. A real node keeps none."""
 
@@ -230,9 +233,9 @@ class CheckedNode(MeteredNode):
             self.setbacks.append((self.step_start_ms, corrected_ms))
         return sent
 
-    def _end_quiet_step(self, kind: int) -> list[tuple[Address, bytes]]:
+    def _end_quiet_step(self, kind: int | None) -> list[tuple[Address, bytes]]:
         self.state.counters[QUIET_STEPS] += 1
-        self.state.counters[(QUIET_WAL_COUNTERS if self.state.wal.exists else QUIET_COUNTERS)[kind]] += 1
+        self.state.counters[QUIET_WAL_COUNTERS[kind] if self.state.wal.exists else QUIET_COUNTERS[kind]] += 1
         return super()._end_quiet_step(kind)
 
     def record_request(self, source: Address, header: wire.Header, frame: bytes) -> None:
