@@ -158,6 +158,8 @@ def shard_of_namespace(namespace: str | None, shards: int) -> int | None:
 
 def shards_of(keys: Sequence[Any], shards: int) -> list[int]:
     """Return `shard_of` for each key, with less overhead per key."""
+    if shards == 1:
+        return [0] * len(keys)
     kind = type(keys[0]) if keys else None
     with suppress(TypeError):  # str and bytes keys are mixed
         if kind is str:

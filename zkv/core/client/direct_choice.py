@@ -8,7 +8,7 @@ from typing import Final
 from zkv.core import operations
 from zkv.core.client.calls import BatchAttempt
 from zkv.core.client.links import Link
-from zkv.core.transport.direct import DIRECT_BATCH_OPS, DIRECT_REQUESTS
+from zkv.core.transport.direct import DIRECT_BATCH_OPS, DIRECT_BATCH_PUTS, DIRECT_REQUESTS
 
 DIRECT_OPS: Final = frozenset(
     (*operations.EVALUATIONS, *operations.REPLICA_READS, *operations.CACHED_READS, *operations.PACKED)
@@ -19,7 +19,8 @@ DIRECT_OPS: Final = frozenset(
 def suits_direct(attempt: BatchAttempt) -> bool:
     """Return whether the reply to an attempt is probably short and prompt, and can be requested again if it is long."""
     op = attempt.op
-    if len(attempt.indices) > DIRECT_BATCH_OPS or attempt.number > 1:  # a node lets a retry wait long for a lock
+    most = DIRECT_BATCH_PUTS if op == operations.PUT else DIRECT_BATCH_OPS
+    if len(attempt.indices) > most or attempt.number > 1:  # a node lets a retry wait long for a lock
         return False
     if isinstance(op, int):
         return op in DIRECT_OPS or starts_watch(op, attempt.batch.wire_values)

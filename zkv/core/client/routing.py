@@ -21,7 +21,7 @@ from zkv.core.client.failure_outcome import state_of
 from zkv.core.client.links import Link
 from zkv.core.client.replica_selection import ReplicaSelector
 from zkv.core.client.state import ClientState
-from zkv.core.columns import picker
+from zkv.core.columns import is_one_shard, picker
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import Hello, HelloAck, encode, read, released_watermark
@@ -164,6 +164,8 @@ class Router:
 
     def _group_by_primary(self, shards: Sequence[int]) -> list[list[int]]:
         """Return, for each primary in the order of its first shard, the positions of its shards in `shards`."""
+        if is_one_shard(shards):
+            return [list(range(len(shards)))]
         numbers = self._primary_numbers
         groups: list[list[int]] = [[] for _ in range(self._primary_count)]
         for position, shard in enumerate(shards):

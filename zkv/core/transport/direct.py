@@ -44,7 +44,9 @@ DIRECT_BYTES: Final = SHORT_BYTES
 DIRECT_WINDOW_BYTES: Final = 4 * DIRECT_BYTES
 """Maximum size of the unacknowledged batches on a direct connection, which must fit into the socket's buffer."""
 DIRECT_BATCH_OPS: Final = 64
-"""Maximum number of operations in a direct request."""
+"""Maximum number of operations in a direct request, whose reply may have a value for each."""
+DIRECT_BATCH_PUTS: Final = 256
+"""The same for puts, whose reply has only their versions."""
 DIRECT_REQUESTS: Final = 32
 """A client that has this many requests in flight to a node sends no further one directly."""
 DIRECT_WAIT_MS: Final = 3.0

@@ -9,7 +9,14 @@ from zkv.core.keys import internal_key
 from zkv.core.node.execution.blockers import BRIEF_WAIT_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import DirectPeer
-from zkv.core.transport.direct import DIRECT_BATCH_OPS, DIRECT_BYTES, DIRECT_HOLD_MS, DIRECT_REPEAT_MS, DIRECT_REQUESTS
+from zkv.core.transport.direct import (
+    DIRECT_BATCH_OPS,
+    DIRECT_BATCH_PUTS,
+    DIRECT_BYTES,
+    DIRECT_HOLD_MS,
+    DIRECT_REPEAT_MS,
+    DIRECT_REQUESTS,
+)
 
 
 def connected():
@@ -41,6 +48,8 @@ def send(client, op, keys=(S,), value=1):
     [
         (ops.GET, keys_of(0, DIRECT_BATCH_OPS), DirectPeer),
         (ops.GET, keys_of(0, DIRECT_BATCH_OPS + 1), int),
+        (ops.PUT, keys_of(0, DIRECT_BATCH_PUTS), DirectPeer),
+        (ops.PUT, keys_of(0, DIRECT_BATCH_PUTS + 1), int),
         (ops.GET_ANY, [S], DirectPeer),
         (ops.GETSET, [S], int),
         (ops.LOCK, [S], int),
