@@ -42,12 +42,7 @@ def repeat(
         threading.Thread(target=_run_in_thread, args=(client, every_s, steps, stopped), name="zkv", daemon=True).start()
         stop = stopped.set
     else:
-        import asyncio
-
-        task = asyncio.create_task(_run_in_task(client, every_s, steps))
-        _TASKS.add(task)
-        task.add_done_callback(_TASKS.discard)
-        stop = task.cancel
+        stop = _start_task_when_due(client, every_s, steps)
 
     def stop_in_own_process() -> object:
         if this_process() != process:  # in a forked child, the event's mutex may stay locked
@@ -66,16 +61,40 @@ def _run_in_thread(client: PlanRunner, every_s: float, plan: Callable[[], Any], 
             pause_s = _retry_delay_s(error)
 
 
+def _start_task_when_due(client: PlanRunner, every_s: float, plan: Callable[[], Any]) -> Callable[[], None]:
+    """Start a task after the first pause, and return a stop function. Most jobs end sooner, and then need no task."""
+    import asyncio
+
+    from zkv.runtime.timers import call_later
+
+    task: asyncio.Task[None] | None = None
+
+    def start() -> None:
+        nonlocal task
+        task = asyncio.create_task(_run_in_task(client, every_s, plan))
+        _TASKS.add(task)
+        task.add_done_callback(_TASKS.discard)
+
+    def stop() -> None:
+        timer.cancel()
+        if task is not None:
+            task.cancel()
+
+    timer = call_later(asyncio.get_running_loop(), every_s, start)
+    return stop
+
+
 async def _run_in_task(client: PlanRunner, every_s: float, plan: Callable[[], Any]) -> None:
     from zkv.runtime.timers import sleep
 
-    pause_s: float | None = every_s
-    while pause_s is not None:
-        await sleep(pause_s)
+    while True:
         try:
             pause_s = every_s if await client._run(plan()) else None
         except ZkvError as error:
             pause_s = _retry_delay_s(error)
+        if pause_s is None:
+            return
+        await sleep(pause_s)
 
 
 def _retry_delay_s(error: ZkvError) -> float | None:
