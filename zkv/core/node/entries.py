@@ -338,6 +338,13 @@ def size_of_stored(entry: StoredEntry) -> int:
     return TUPLE_BYTES + size_of(entry[1]) + (NUMBER_BYTES if entry[2] else 0)
 
 
+def size_if_live(entry: StoredEntry) -> int:
+    """Return `size_of_stored`, or 0 for a tombstone."""
+    if type(entry) is bytes:
+        return 0 if entry[VALUE_OFFSET] == _NIL else BYTES_HEAD + len(entry)
+    return 0 if is_tombstone(entry) else size_of_stored(entry)
+
+
 def surplus_of(entry: StoredEntry) -> int:
     """Return how much more an entry takes in memory than it would in memory and on disk together, once spilled.
 
