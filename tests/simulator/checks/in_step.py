@@ -62,7 +62,7 @@ FAST_CALL_COUNTERS: Final[dict[int | bytes, str]] = {
 """The same for operations that only the runs with transactions have."""
 NODE_STEPS: Final = "node steps"
 QUIET_STEPS: Final = "quiet steps"
-QUIET_COUNTERS: Final = {
+QUIET_COUNTERS: Final[dict[int | None, str]] = {
     wire.REQUEST: "requests in quiet steps",
     wire.BATCH: "batches in quiet steps",
     wire.ACK: "acknowledgements in quiet steps",

@@ -422,7 +422,7 @@ class WalReader:
             return True
         # A write over zeros can stop only at the end of a sector. Zeros before that may be a part of the record.
         rest_of_sector = -(begin + written) % _SECTOR_BYTES
-        length, _ = RECORD_HEADER.unpack_from(rest)
+        length: int = RECORD_HEADER.unpack_from(rest)[0]
         return RECORD_HEADER.size + length > min(written + rest_of_sector, len(rest))  # its body is unfinished
 
     def _continues(self, number: int, size_before: int) -> bool:
