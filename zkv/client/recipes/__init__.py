@@ -20,6 +20,7 @@ waits           `Client.wait`: waits until keys exist
 change_feed     a scan followed by a watch, which keeps mirrors up to date
 raw_ops         plans that bypass the client's encoding, read mode and acknowledgement level
 background      repeats a procedure in a background thread or task
+late_threads    starts the thread of a job only if the job lasts
 forks           detects that the process has forked
 blocks          detects that a `with` block has ended although its `__exit__` did not run
 """

@@ -4,25 +4,36 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Generator
+from functools import partial
 from typing import Any, Final
 
 from zkv.client.plans import Blocking, PlanRunner
 from zkv.client.recipes.blocks import WithBlock
 from zkv.client.recipes.forks import this_process
+from zkv.client.recipes.late_threads import DELAY_S, LATE_THREADS, start_thread
 from zkv.errors import ClosedError, ZkvError
+from zkv.runtime.clock import now_s
 
 RETRY_S: Final = 0.2
 """The delay before the next attempt after an error."""
+LATE_PAUSE_S: Final = 10 * DELAY_S
+"""A repetition with shorter pauses gets its thread at once."""
 _TASKS: Final[set[Any]] = set()
 """Strong references to the running tasks. The event loop keeps only weak ones."""
 
 
 def repeat(
-    client: PlanRunner, every_s: float, plan: Callable[[], Any], block: WithBlock | None = None
+    client: PlanRunner,
+    every_s: float,
+    plan: Callable[[], Any],
+    block: WithBlock | None = None,
+    *,
+    is_brief: bool = False,
 ) -> Callable[[], object]:
     """Run `plan()` every `every_s` seconds until its result is false or the client is closed. Return a stop function.
 
-    The repetition also ends with `block`, in case an exception keeps the caller from stopping it.
+    The repetition also ends with `block`, in case an exception keeps the caller from stopping it. `is_brief` says
+    that it is usually stopped at once.
 
     The plan runs only in the current process. This needs a check, because greenlets and tasks, unlike threads, survive
     a fork.
@@ -38,9 +49,7 @@ def repeat(
 
     stop: Callable[[], object]
     if isinstance(client, Blocking):
-        stopped = threading.Event()
-        threading.Thread(target=_run_in_thread, args=(client, every_s, steps, stopped), name="zkv", daemon=True).start()
-        stop = stopped.set
+        stop = _start_thread(client, every_s, steps, is_late=is_brief and every_s >= LATE_PAUSE_S)
     else:
         stop = _start_task_when_due(client, every_s, steps)
 
@@ -52,8 +61,27 @@ def repeat(
     return stop_in_own_process
 
 
-def _run_in_thread(client: PlanRunner, every_s: float, plan: Callable[[], Any], stopped: threading.Event) -> None:
-    pause_s: float | None = every_s
+def _start_thread(client: PlanRunner, every_s: float, plan: Callable[[], Any], *, is_late: bool) -> Callable[[], None]:
+    """Start a thread, or with `is_late` have it started soon. Return a stop function."""
+    stopped = threading.Event()
+    run = partial(_run_in_thread, client, now_s() + every_s, every_s, plan, stopped)
+    if not is_late:
+        start_thread(run)
+        return stopped.set
+    late_threads = LATE_THREADS.get()
+
+    def stop() -> None:
+        stopped.set()
+        late_threads.discard(run)
+
+    late_threads.add(run)
+    return stop
+
+
+def _run_in_thread(
+    client: PlanRunner, first_s: float, every_s: float, plan: Callable[[], Any], stopped: threading.Event
+) -> None:
+    pause_s: float | None = max(0.0, first_s - now_s())
     while pause_s is not None and not stopped.wait(pause_s):
         try:
             pause_s = every_s if client._run(plan()) else None

@@ -213,8 +213,9 @@ def test_take_that_is_cancelled_at_any_moment_uses_no_attempt(shared, kv, kind):
     assert states(kind.open(kv)) == {}
 
 
-def test_block_keeps_its_job_hidden_and_a_failure_delays_it(kv, kind):
-    jobs = kind.open(kv, hide_s=0.3, backoff_s=LONG_S)
+@pytest.mark.parametrize("hide_s", [0.3, 4], ids=["thread at once", "late thread"])
+def test_block_keeps_its_job_hidden_and_a_failure_delays_it(kv, kind, hide_s):
+    jobs = kind.open(kv, hide_s=hide_s, backoff_s=LONG_S)
     kind.add(kv, [1])
     with suppress(KeyError), jobs.take() as job:
         due_s = job._due_s
