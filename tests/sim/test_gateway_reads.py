@@ -10,6 +10,7 @@ import csv
 import os
 from collections import Counter
 from contextlib import contextmanager
+from dataclasses import replace
 
 from tests.simulator.gateway.redis import Error, Redis
 from tests.simulator.gateway.servers import Servers
@@ -112,3 +113,28 @@ async def test_reads_replicate_nothing_and_need_the_recorded_requests(part, monk
             writer.writerows(rows)
     recorded = csv.DictReader(TABLE.read_text().splitlines())
     assert [{way: str(row.get(way, "")) for way in rows[0]} for row in rows] == list(recorded)
+
+
+@on_host(QuietGateways, replace(SETTINGS, shards=1), hold="never", orders_by_key=False, timeout_s=3.0)
+async def test_reads_of_several_keys_in_one_shard_take_one_request(part, monkeypatch):
+    monkeypatch.setattr("tests.simulator.faults.forged_frames.STEP_INTERVAL", 10**9)
+    monkeypatch.setattr("tests.simulator.hosts.tcp.SPLIT_SHARE", 0)
+    client = Redis(part.targets[0])
+    await client(*FILLING)
+    await asyncio.sleep(5)  # until the tombstones of its transactions are dropped
+    found = {}
+    for numbers in PRESENT, MISSING, range(100):
+        keys = [f"string{number}" for number in numbers]
+        gets = [f"get {key}" for key in keys]
+        lookups = [f"hget hash{number} f" for number in numbers]
+        pipelines = {
+            "mget": ["mget " + " ".join(keys)],
+            "exists": ["exists " + " ".join(keys)],
+            "gets": gets,
+            "hgets": lookups,
+            "exec of gets": ["multi", *gets, "exec"],
+            "exec of several kinds": ["multi", *gets, *lookups, "exec"],
+        }
+        for name, commands in pipelines.items():
+            found[name, numbers] = await count_requests(part.sim, client, commands)
+    assert found == dict.fromkeys(found, 1)

@@ -7,7 +7,6 @@ The layers above plans (operations, pipelines, locks, queues) see only the keys 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from copy import copy
 from itertools import repeat
 from operator import add
 from typing import Any
@@ -38,6 +37,11 @@ from zkv.values.keys import key_too_large
 def stored_key(namespace: str | None, key: StoredKey) -> StoredKey:
     """Return a checked key or prefix in the form in which nodes store it."""
     return key if namespace is None else _with_prefix(prefix_of(namespace), key)
+
+
+def stored_keys(namespace: str | None, keys: Sequence[StoredKey]) -> Sequence[StoredKey]:
+    """Return `stored_key` for each key, with less overhead per key."""
+    return keys if namespace is None else _all_with_prefix(prefix_of(namespace), keys)
 
 
 def user_key(stored: StoredKey) -> Key:
@@ -111,10 +115,19 @@ def _prefix_many(prefix: str, plan: Many[Any]) -> Many[Any]:
                     _add_prefix_length(limits, prefix)
         return plan.finish(call, shard_map)
 
-    stored = copy(plan)
-    stored.keys = _prefixed(prefix, plan.keys)
-    stored.finish = finish
-    stored.stored = True
+    stored = Many(
+        plan.op,
+        _prefixed(prefix, plan.keys),
+        finish,
+        values=plan.values,
+        operands=plan.operands,
+        timeout_s=plan.timeout_s,
+        ack=plan.ack,
+        ttls=plan.ttls,
+        shards=plan.shards,
+        stored=True,
+    )
+    stored.cluster = plan.cluster
     return stored
 
 
@@ -122,6 +135,10 @@ def _prefixed(prefix: str, keys: Sequence[StoredKey]) -> list[StoredKey]:
     if 4 * max(map(len, keys), default=0) + len(prefix) >= MAX_KEY_BYTES:
         for key in keys:
             _check_length(prefix, key)  # a longer key would make the node reject the whole request
+    return _all_with_prefix(prefix, keys)
+
+
+def _all_with_prefix(prefix: str, keys: Sequence[StoredKey]) -> list[StoredKey]:
     if types_in(keys) == {bytes} and not any_special(keys):
         return list(map(add, repeat(prefix.encode()), keys))
     return [prefix + key if isinstance(key, str) else _with_prefix(prefix, key) for key in keys]

@@ -212,6 +212,18 @@ def rule_43_readers_not_validated(patch: Patch) -> None:
 
 
 @transaction_mutation
+def rule_43_several_replies_not_validated(patch: Patch) -> None:
+    """The reads of one call in one shard count as one moment, even if some of them were repeated."""
+    patch.set(Call, "is_one_reply", property(lambda self: True))
+
+
+@transaction_mutation
+def rule_43_several_shards_not_validated(patch: Patch) -> None:
+    """The reads in one reply count as one moment, even if they are of several shards."""
+    patch.set(view, "shows_one_moment", lambda call, shard_map: call.is_one_reply)
+
+
+@transaction_mutation
 def rule_43_later_reads_not_validated(patch: Patch) -> None:
     """Of several reads of one key or collection, only the first is validated."""
     patch.edit(Coordinator, "_commit", "if footprint.is_stale:", "if False:")

@@ -175,6 +175,16 @@ class Call:
             unknown = True  # the operations that have not failed may include writes
         return self.failures[min(self.failures)]._replace(unknown=unknown)
 
+    @property
+    def is_one_reply(self) -> bool:
+        """Whether all results of a call that has succeeded came in one reply. A fast path registers no batch."""
+        if len(self.batches) > 1:
+            return False
+        if self.batches and self.batches[0].attempts > 1:  # each attempt may have brought some of the results
+            return False
+        _, _, _, sources = self.columns()
+        return len(set(sources)) == 1
+
     def fits(self, shard_map: ShardMap) -> bool:
         """Return False if the call was made from the map of another cluster (SAFETY 2)."""
         if self.cluster not in (0, shard_map.cluster):
