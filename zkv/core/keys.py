@@ -134,6 +134,15 @@ def unpack_elements(stored: bytes, at: int = 0) -> TupleKey:
     return tuple(elements)
 
 
+def unpack_element(packed: bytes) -> Element:
+    """Return the only element that `packed` encodes. This is faster than `unpack_elements`."""
+    if packed[0] == _TEXT:
+        return packed[1 : -len(_TERMINATOR)].replace(b"\0\xff", b"\0").decode()
+    if packed[0] == _NUMBER:
+        return _unpack_number(packed, 1)
+    return unpack_elements(packed)[0]
+
+
 def _unpack_number(stored: bytes, at: int) -> int | float:
     try:
         bits, difference = _ORDERED.unpack_from(stored, at)

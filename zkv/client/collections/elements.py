@@ -7,7 +7,7 @@ from math import isfinite, isnan
 from numbers import Integral, Real
 from typing import Any
 
-from zkv.core.keys import Element, pack_element, unpack_elements
+from zkv.core.keys import Element, pack_element, unpack_element
 from zkv.core.protocol.spellings import ByText
 from zkv.errors import UsageError
 from zkv.values.codes import short
@@ -25,7 +25,7 @@ def packed_element(element: Element, role: str) -> bytes:
 
 def unpacked_element(packed: bytes) -> Any:
     """Return the field or member that `packed_element` has packed."""
-    return unpack_elements(packed)[0]
+    return unpack_element(packed)
 
 
 def checked_number(number: Any, name: str, *, finite: bool) -> float:

@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from msgpack import ExtType
 
+from zkv.core.columns import types_in
 from zkv.core.node.sizes import BYTES_HEAD, NUMBER_BYTES, size_of
 from zkv.core.protocol import inline, wire
 from zkv.core.protocol.collections import (
@@ -181,6 +182,14 @@ def value_of(entry: StoredEntry) -> Any:
     if isinstance(entry, tuple):
         return entry[1]
     return SPILLED if entry[VALUE_OFFSET] == SPILLED_MARK else wire.unpack(entry[VALUE_OFFSET:])
+
+
+def values_of(entries: Sequence[StoredEntry]) -> list[Any]:
+    """Return `value_of` for entries whose values are in memory. Packed ones are decoded together."""
+    if types_in(entries) != {bytes}:
+        return list(map(value_of, entries))
+    values: list[Any] = wire.unpack(packed_values(entries))
+    return values
 
 
 def header_in(entry: StoredEntry) -> Header | None:

@@ -13,7 +13,15 @@ from zkv.core.keys import END, member_prefix
 from zkv.core.limits import MIB
 from zkv.core.node.collections.member_order import MemberOrder
 from zkv.core.node.collections.pubsub_room import least_limit_bytes
-from zkv.core.node.entries import SPILLED, is_tombstone, size_of_stored, spilled_length, value_of
+from zkv.core.node.entries import (
+    SPILLED,
+    StoredEntry,
+    is_tombstone,
+    size_of_stored,
+    spilled_length,
+    value_of,
+    values_of,
+)
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.recent_pops import Place
 from zkv.core.operations import exceeds
@@ -58,6 +66,16 @@ def leading_page(suffixes: Iterable[bytes]) -> list[bytes]:
         if size >= PAGE_BYTES:
             break
     return found
+
+
+def _leading_entries(entries: list[StoredEntry]) -> list[StoredEntry]:
+    """Return the first entries whose values fit into a page, and at least one."""
+    size = 0
+    for count, entry in enumerate(entries, 1):
+        size += size_of_stored(entry) + spilled_length(entry)
+        if size >= PAGE_BYTES:
+            return entries[:count]
+    return entries
 
 
 class Collection:
@@ -221,9 +239,7 @@ class Collection:
 
     def get(self, suffix: bytes) -> Any:
         """Return the value of a member, or None. Raises `CallFailed` while the value is being read from disk."""
-        if suffix in self._staged:
-            return self.values([suffix])[0]
-        entry = self._store.entry(self.shard, self.prefix + suffix)
+        entry = self._entry(suffix)
         value = value_of(entry)
         if value is SPILLED:
             return self.values([suffix])[0]
@@ -233,21 +249,27 @@ class Collection:
 
     def values(self, suffixes: Sequence[bytes]) -> list[Any]:
         """Return the values of the first members that fit into a page, and at least one. Raises like `get`."""
-        entries = []
-        size = 0
-        for suffix in suffixes:
-            staged = suffix in self._staged
-            entry = (0, self._staged[suffix], 0) if staged else self._store.entry(self.shard, self.prefix + suffix)
-            entries.append(entry)
-            size += size_of_stored(entry) + spilled_length(entry)
-            if size >= PAGE_BYTES:
-                break
+        overflow = self.state.storage.overflow
+        if self._staged:
+            entries = list(map(self._entry, suffixes))
+        else:
+            entries = self._store.entries_in(self.shard, map(self.prefix.__add__, suffixes))
+        size = overflow.size_of_all(entries)
+        if size >= PAGE_BYTES:
+            entries = _leading_entries(entries)
+            size = overflow.size_of_all(entries)
         self.copied_bytes += size
         self._work_bytes += ITEM_WORK_BYTES * len(suffixes)
-        loaded = self.state.storage.overflow.load_values(entries, keep=True)
+        loaded = overflow.load_values(entries, keep=True)
         if loaded is None:
             raise CallFailed(wire.BUSY)
-        return list(map(value_of, loaded))
+        return values_of(loaded)
+
+    def _entry(self, suffix: bytes) -> StoredEntry:
+        """Return the entry of a member. A staged one has no version."""
+        if suffix in self._staged:
+            return 0, self._staged[suffix], 0
+        return self._store.entry(self.shard, self.prefix + suffix)
 
     def put(self, suffix: bytes, value: Any) -> None:
         """Stage a value that the node has computed."""
