@@ -78,8 +78,9 @@ LARGE_VERBS = {
 _SMALL_VERBS = """
     hash.contains hash.update hash.add hash.incr hash.incr_integer hash.incr_decimal hash.delete deque.index
     deque.count deque.insert deque.push deque.replace deque.remove deque.trim set.contains set.add set.discard
-    sorted.score sorted.rank sorted.count sorted.count_members sorted.add sorted.update sorted.incr sorted.remove
-    sorted.remove_page sorted.remove_members stream.has_after stream.add stream.restore stream.trim stream.info
+    sorted.score sorted.mscore sorted.rank sorted.count sorted.count_members sorted.add sorted.update sorted.incr
+    sorted.remove sorted.remove_page sorted.remove_members
+    stream.has_after stream.add stream.restore stream.trim stream.info
     stream.delete stream.set_last stream.keep group.counts group.create group.put group.set_claims group.seek
     group.delete group.extend group.release group.revive group.done consumer.create consumer.delete consumer.ack
     queue.counts queue.summary queue.put queue.add queue.set_claims queue.cancel queue.extend queue.release

@@ -168,6 +168,15 @@ class HashOperations(CollectionOperations, Generic[E, V]):
         return dict(zip(map(unpacked_element, fields), self._codec.decode_column(values, None), strict=True))
 
     @operation
+    def _fields(self) -> Generator[Step, Any, list[E]]:
+        """Return the fields that `copy` would, without reading their values."""
+        fields, _, has_more = yield from self._call("page", b"", False)
+        while has_more:
+            more_fields, _, has_more = yield from self._call("page", fields[-1], False)
+            fields += more_fields
+        return list(map(unpacked_element, fields))
+
+    @operation
     def page(self, after: E | None = None) -> Generator[Step, Any, tuple[dict[E, V], Any]]:
         """Return one page of the hash, and the position of the next page.
 

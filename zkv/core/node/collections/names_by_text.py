@@ -46,6 +46,7 @@ RESOLVERS: Final[dict[str, Callable[[Collection, Any], Any]]] = {
     **dict.fromkeys(("hash.incr", "hash.incr_integer", "hash.incr_decimal"), _name),
     **dict.fromkeys(("sorted.score", "sorted.rank", "sorted.incr"), _name),
     **dict.fromkeys(("hash.mget", "hash.delete", "set.contains", "set.add", "set.discard", "sorted.remove"), _names),
+    "sorted.mscore": _names,
     **dict.fromkeys(("hash.update", "sorted.add", "sorted.update"), _rows),
 }
 """Verb -> the function that resolves its first argument."""

@@ -12,7 +12,7 @@ from typing import Any
 
 from zkv.core.keys import END, NUMBER_BYTES, pack_number
 from zkv.core.node.collections.collection import FIRST, Collection
-from zkv.core.node.collections.hashes import sum_of
+from zkv.core.node.collections.hashes import mget, sum_of
 from zkv.core.node.collections.score_order import ORDER, ScoreOrder
 from zkv.core.protocol.collections import IF_ABSENT, IF_GREATER, IF_LESS, IF_PRESENT, SCORE, SCORED_ITEMS
 
@@ -28,6 +28,11 @@ def _order_suffix(member: bytes, number: float) -> bytes:
 def score(scores: Collection, member: bytes) -> Any:
     """Return the score of a member, or None."""
     return scores.get(SCORE + member)
+
+
+def mscore(scores: Collection, names: Sequence[bytes]) -> list[Any]:
+    """Return the scores of the first members that fit into a page, with None for each missing one."""
+    return mget(scores, [SCORE + member for member in names])
 
 
 def rank(scores: Collection, member: bytes, reverse: bool) -> int | None:
