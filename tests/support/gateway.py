@@ -104,6 +104,7 @@ class RawClient:
 
 
 OK = Typed("+", b"OK")
+NO_VALUE = Typed("$", b"-1")
 
 
 def blocked(gateway):

@@ -6,7 +6,9 @@ from itertools import chain, product
 import pytest
 
 from tests.support.collection_traffic import counted_items
-from tests.support.gateway import error_of
+from tests.support.gateway import NO_VALUE, error_of
+from zkv.client import for_gateway
+from zkv.core import cluster_version
 from zkv.core.protocol.collections import MAX_ITEMS, MEMBER_BYTES
 from zkv.gateway import limits
 
@@ -79,9 +81,23 @@ def test_commands_cover_collections_of_several_pages(ask, kv):
     assert ask("smembers", "s") == ask("hkeys", "h") == ask("sinter", "s", "s") == names
     assert ask("zrange", "z", 0, -1) == ask("zrangebylex", "z", "-", "+") == names
     assert ask("hmget", "h", *names) == [b"1"] * len(names)
+    assert ask("zmscore", "z", *names, "missing") == [b"0"] * len(names) + [NO_VALUE]
     assert len(set(ask("spop", "s", 1500))) == 1500 == len(names) - ask("scard", "s")
     assert ask("zpopmin", "z", 600)[::2] == names[:600]
     assert ask("zremrangebyrank", "z", 0, 999) == 1000
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_zmscore_works_before_and_after_the_nodes_know_its_verb(ask, monkeypatch, is_upgraded):
+    if not is_upgraded:
+        monkeypatch.setattr(for_gateway, "SCORES_VERSION", cluster_version.CURRENT + 1)
+    ask("zadd", "z", 1.5, "a", 2, "b\0c")
+    ask("set", "text", 1)
+    assert ask("zmscore", "z", "b\0c", "missing", "a", "a") == [b"2", NO_VALUE, b"1.5", b"1.5"]
+    assert ask("zmscore", "missing", "a", "b") == [NO_VALUE, NO_VALUE]
+    assert error_of(ask("zmscore", "text", "a", "b")).startswith("WRONGTYPE")
+    requests = [["multi"], ["zadd", "z", 3, "d"], ["zmscore", "z", "d", "a"], ["exec"]]
+    assert ask.pipeline(requests)[-1] == [1, [b"3", b"1.5"]]
 
 
 def test_a_write_with_an_oversized_member_changes_nothing(ask):

@@ -33,12 +33,12 @@ from zkv.gateway import limits
 from zkv.gateway.execution.admission import Admission
 from zkv.gateway.execution.budget import ReplyBudget, first_replies, limited_reads
 from zkv.gateway.execution.lock_attempts import LockAttempts
-from zkv.gateway.execution.pacing import collect, in_portions
+from zkv.gateway.execution.pacing import PORTION_ITEMS, collect, in_portions
 from zkv.gateway.execution.plans import Action, Body, DataPlan, KeyCommand, KeyCommands, Plan, TransactionCommand
 from zkv.gateway.execution.watch_retries import WatchRetries
 from zkv.gateway.failures import WRONG_TYPE, is_lost_result, reply_to
 from zkv.gateway.formats.data import Name
-from zkv.gateway.resp.replies import CommandError, Reply
+from zkv.gateway.resp.replies import OK, CommandError, Reply
 from zkv.runtime.clock import now_s
 
 _REJECTIONS: Final = WrongType, TooLarge, ConditionFailed
@@ -303,9 +303,11 @@ class Database:
         is_batch = TransactionCommand not in map(type, plans)
         if not calls and watched:  # an empty batch is not sent, so it would not check the watched keys
             is_batch = False
-        is_single_call = is_batch and len(calls) == 1
-        if is_single_call and calls[0].is_direct and not watched:
-            replies = await self._try_single(calls[0])
+        if is_batch and not watched and self._is_one_request(calls):  # like any single request, it needs no admission
+            if len(calls) == 1:
+                replies = await self._try_single(calls[0])
+            else:
+                replies = await self._try_batch(calls, UNWATCHED, until_s)
             if replies is not None:
                 return _all_combined(plans, replies)
             is_batch = False  # it was rejected without effect, as its batch would be
@@ -325,6 +327,14 @@ class Database:
             if replies is not None:
                 return _all_combined(plans, replies)
             return list(await self._transact(keys, run, until_s, watched))
+
+    def _is_one_request(self, calls: Sequence[KeyCommand]) -> bool:
+        """Return whether calls normally take one short request: a single call, or a few reads in one shard."""
+        if len(calls) == 1:
+            return calls[0].is_direct
+        if len(calls) > limits.RUN_COMMANDS or not for_gateway.has_one_shard(self.client):
+            return False
+        return all(call.is_direct and not call.writes for call in calls)
 
     async def execute_as_batch(self, calls: Sequence[KeyCommand]) -> list[Reply] | None:
         """Execute calls at one moment, without a transaction function. Return None if that was refused as a whole."""
@@ -427,14 +437,18 @@ class Database:
         """
         is_pipeline = until_s is None
         timeout_s = None if until_s is None else _timeout_s(until_s)
-        pipeline = for_gateway.atomic_pipeline(self.client, watched, timeout_s, waits=not is_pipeline)
+        keys = [call.key for call in calls]
+        puts = [call.put for call in calls if call.put is not None]
         try:
             with limited_reads():
                 if not watched and all(call.is_get for call in calls):  # plain reads need no locks
                     timeout_s = BRIEF_PREPARE_S if is_pipeline else timeout_s
-                    keys = [call.key for call in calls]
                     results = await self.get_all(keys, atomic=True, timeout_s=timeout_s) if keys else []
+                elif len(puts) == len(calls) <= PORTION_ITEMS:  # encoding more at once would hold up other connections
+                    await for_gateway.put_atomically(self.client, keys, puts, watched, timeout_s, waits=not is_pipeline)
+                    return [OK] * len(calls)
                 else:
+                    pipeline = for_gateway.atomic_pipeline(self.client, watched, timeout_s, waits=not is_pipeline)
                     results = await self._send_batch(pipeline, calls)
         except ZkvError as error:
             if _is_rejection(error):

@@ -45,6 +45,8 @@ class KeyCommand:
     """Is given the client or the transaction after WRONGTYPE. It only reads, and may raise a more precise error."""
     takes_lock: bool = False
     """Whether it creates a key with a time to live unless that exists, which is how clients take a lock."""
+    put: tuple[Name, float | None] | None = None
+    """The value and the TTL, if it is a `put` without a condition. Several of these are encoded together."""
 
 
 @final

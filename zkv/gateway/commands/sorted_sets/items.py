@@ -7,6 +7,7 @@ from math import isfinite, isnan
 from typing import Final
 
 from zkv import AsyncTransaction
+from zkv.client import for_gateway
 from zkv.gateway.commands.lists import is_first_of
 from zkv.gateway.commands.members import Choice, pop_count, scored, unless_failed
 from zkv.gateway.commands.names import all_sought, sought
@@ -108,7 +109,15 @@ def zscore(session: Session, key: bytes, member: bytes) -> KeyCommand:
 
 @command("zmscore")
 def zmscore(session: Session, key: bytes, member: bytes, *more: bytes) -> Plan:
-    return KeyCommands([zscore(session, key, name) for name in (member, *more)], unless_failed(list))
+    if for_gateway.cluster_version(session.database.client) < for_gateway.SCORES_VERSION:
+        return KeyCommands([zscore(session, key, name) for name in (member, *more)], unless_failed(list))
+    name = stored(key)
+    members = all_sought(session, (member, *more))
+    return KeyCommand(name, lambda kv: for_gateway.scores_of(kv.sorted_set(name), members), _scores, writes=False)
+
+
+def _scores(found: list[float | None]) -> Reply:
+    return list(map(_score, found))
 
 
 def _rank(key: Name, member: Name, reverse: bool) -> KeyCommand:
