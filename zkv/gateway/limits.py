@@ -112,6 +112,8 @@ RUN_COMMANDS: Final = 512
 """Commands of a pipeline that are executed together."""
 READS_BESIDE_WRITES: Final = 16
 """The reads among them if others write. Such a run cannot be given up when its results turn out to be too large."""
+LONG_RUN_WRITES: Final = 8
+"""A run with this many writes also takes the commands that have arrived while it was being parsed."""
 SHORTEST_BATCH: Final = 3
 """Fewer calls are faster one by one than as a transaction."""
 DIRECT_ARGUMENTS: Final = 500

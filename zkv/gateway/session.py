@@ -186,7 +186,7 @@ class Session:
             plan = self._next_plan()
             while plan is not _NOTHING:
                 if type(plan) is KeyCommand:
-                    run, following = self._gather_run(plan)
+                    run, following = await self._gather_run(plan)
                 else:
                     run = []
                     following = _NOTHING
@@ -328,7 +328,7 @@ class Session:
             queued.has_steps = True
         return _QUEUED
 
-    def _gather_run(self, first: KeyCommand) -> tuple[list[KeyCommand], Plan]:
+    async def _gather_run(self, first: KeyCommand) -> tuple[list[KeyCommand], Plan]:
         """Return the calls that can be executed together with `first`, and the plan after them or `_NOTHING`."""
         run = [first]
         by_key = self.host.orders_by_key  # whether a pipeline keeps its order only for each key
@@ -343,6 +343,9 @@ class Session:
             if by_key and not is_final(run[-1]):
                 closed.add(run[-1].key)
             plan = self._next_plan()
+            if plan is _NOTHING and writes >= limits.LONG_RUN_WRITES:
+                await self._receive_input()
+                plan = self._next_plan()
             if type(plan) is not KeyCommand:
                 return run, plan
             if by_key and plan.key in closed:
@@ -355,6 +358,15 @@ class Session:
                 return run, plan
             run.append(plan)
         return run, _NOTHING
+
+    async def _receive_input(self) -> None:
+        """Let the event loop deliver the input that has arrived meanwhile, without waiting for any.
+
+        A client sends a long pipeline in several pieces, and each run of writes waits for the disks of all replicas.
+        """
+        self.holder.pause()
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # asyncio resumes a task before it handles the sockets of the same iteration
 
     async def _execute_together(self, run: list[KeyCommand]) -> list[Reply]:
         """Return the replies to the first calls of a run. The others must be executed one by one."""
@@ -410,7 +422,7 @@ class Session:
             await holder.wait_for_finishing()
         # A client may repeat a write after its own timeout. Such a copy is executed, but first waits here until its
         # keys can be written, so that copies do not pile up at a node.
-        copies = list(filter(holder.writes.is_copy, holder.writes.running))
+        copies = holder.writes.take_copies()
         if copies and holder.is_held:
             holder.begin_delay()
             requests = (request for write in copies for request in write.requests)

@@ -3,13 +3,14 @@
 An ATOMIC step and a call on a collection are each at most one replicated write, and an EVALUATE only reads.
 """
 
+import socket
 from collections import Counter
 from contextlib import contextmanager
 from itertools import count
 
 import pytest
 
-from tests.support.gateway import OK, error_of
+from tests.support.gateway import NO_VALUE, OK, error_of
 from tests.support.gateway_reads import FILLING, MISSING, PRESENT, READS, for_keys
 from zkv.client import async_client, sync_client
 from zkv.client.namespaces import in_namespace
@@ -17,6 +18,7 @@ from zkv.client.plans import Many, One
 from zkv.core import operations
 from zkv.core.limits import SHARE_KEYS
 from zkv.gateway import limits
+from zkv.gateway.network.connection import Connection
 
 _NUMBERS = count()
 
@@ -50,6 +52,48 @@ def counting(ask, namespace, monkeypatch):
 
 def transaction(*requests):
     return [["multi"], *requests, ["exec"]]
+
+
+@pytest.mark.parametrize("keys", [["a", "b"], ["a", "missing", "a"], ["missing", "absent"]])
+def test_read_of_several_keys_is_one_request(ask, counting, keys):
+    assert ask("mset", "a", 1, "b", 1) == OK
+    values = [b"1" if len(key) == 1 else NO_VALUE for key in keys]
+    gets = [["get", key] for key in keys]
+    with counting() as found:
+        assert ask("mget", *keys) == values
+        assert ask.pipeline(gets * 2) == values * 2
+        assert ask.pipeline(transaction(*gets))[-1] == values
+        assert ask("exists", *keys) == values.count(b"1")
+    assert found == {"get": 3, "atomic": 1}
+
+
+def test_run_of_sets_is_one_step_that_keeps_their_order_and_ttls(ask, counting):
+    requests = ["set", "a", 1], ["set", "b", 1, "ex", 100], ["setex", "c", 200, b"\xff"], ["set", "a", 2]
+    assert ask("set", "a", 0, "ex", 100) == OK
+    with counting() as found:
+        assert ask.pipeline(requests) == [OK] * 4
+    assert found == {"atomic": 1}
+    assert ask("mget", "a", "b", "c") == [b"2", b"1", b"\xff"]
+    assert ask("ttl", "a") == -1
+    assert 0 < ask("ttl", "b") <= 100 < ask("ttl", "c") <= 200
+
+
+def test_sets_that_arrive_while_a_long_run_is_parsed_join_its_step(ask, counting, monkeypatch):
+    take_request = Connection.next_request
+
+    def send_another_after_the_first(connection):
+        request = take_request(connection)
+        if request == [b"set", b"0", b"first"]:
+            ask.send("set", "late", 1)
+        return request
+
+    ask.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    monkeypatch.setattr(Connection, "next_request", send_another_after_the_first)
+    monkeypatch.setattr(limits, "TURN_S", 60.0)
+    with counting() as found:
+        ask.pipeline([["set", number, "first"] for number in range(limits.LONG_RUN_WRITES)])
+        assert ask.read() == OK
+    assert found == {"atomic": 1}
 
 
 def test_exec_of_several_commands_is_one_step(ask, counting):

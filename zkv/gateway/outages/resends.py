@@ -85,9 +85,12 @@ class OpenWrites:
         self.running: list[Write] = []
         self._may_have_effect = True
 
-    def is_copy(self, write: Write) -> bool:
-        """Return whether a write repeats an abandoned one, which is then forgotten."""
-        return bool(self._abandoned.expiries) and self._abandoned.take(write.fingerprint())
+    def take_copies(self) -> list[Write]:
+        """Return the running writes that repeat abandoned ones, which are then forgotten."""
+        abandoned = self._abandoned
+        if not abandoned.expiries:
+            return []
+        return [write for write in self.running if abandoned.take(write.fingerprint())]
 
     def begin(self, following: Plan) -> None:
         """Note that the planned writes begin, except that of the plan which follows their run."""
