@@ -10,7 +10,7 @@ from zkv.gateway import limits
 from zkv.gateway.execution.database import execute_inside
 from zkv.gateway.execution.plans import KeyCommand, TransactionCommand
 from zkv.gateway.failures import SYNTAX
-from zkv.gateway.formats.data import INT_MAX, bulk, integer
+from zkv.gateway.formats.data import INT_MAX, bulk, bulks, integer
 from zkv.gateway.resp.replies import CommandError, Pairs, Reply
 from zkv.runtime.randomness import SYSTEM_RANDOM
 
@@ -18,6 +18,11 @@ from zkv.runtime.randomness import SYSTEM_RANDOM
 def text_of(member: Any) -> bytes:
     """Return a field or member as bytes. One that Python has stored as a number becomes text."""
     return bulk(member) or b""
+
+
+def texts_of(members: Iterable[Any]) -> list[bytes]:
+    """Return `text_of` for each field or member."""
+    return [text or b"" for text in bulks(members)]
 
 
 def scored(items: Iterable[tuple[Any, float]]) -> Pairs:

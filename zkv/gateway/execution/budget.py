@@ -9,13 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 
 from zkv.client.for_gateway import ALLOWANCE, Allowance
+from zkv.core.columns import types_in
 from zkv.errors import TooLarge
 from zkv.gateway import limits
 from zkv.gateway.resp.replies import ByProtocol, CommandError, Reply
 
 
+@cache
 def _refusal(limit_bytes: int) -> str:
     return (
         f"the zkv gateway cannot read or return more than {limit_bytes:,} bytes at once: ask for fewer keys or items, "
@@ -72,5 +75,6 @@ def _size_of(reply: Reply) -> int:
     if isinstance(reply, dict):
         reply = [*reply, *reply.values()]
     if isinstance(reply, (list, tuple)):
-        return sum(map(_size_of, reply)) + limits.ELEMENT_OVERHEAD_BYTES * len(reply)
+        size_of = len if types_in(reply) == {bytes} else _size_of
+        return sum(map(size_of, reply)) + limits.ELEMENT_OVERHEAD_BYTES * len(reply)
     return 0

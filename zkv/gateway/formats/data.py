@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from math import isinf
 from typing import Any, Final
 
+from zkv.core.columns import types_in
 from zkv.core.protocol.spellings import decimal_text
 from zkv.gateway.failures import NOT_FLOAT, NOT_INTEGER, unreadable, wrong_arity
 from zkv.gateway.resp.replies import CommandError
@@ -50,7 +52,11 @@ def bulk(value: Any) -> bytes | None:
 
 def bulks(values: Iterable[Any]) -> list[bytes | None]:
     """Return `bulk` of each value."""
-    return list(map(bulk, values))
+    column = list(values)
+    if types_in(column) == {str}:
+        with suppress(UnicodeEncodeError):  # a lone surrogate needs the error handler of `bulk`
+            return list(map(str.encode, column))
+    return list(map(bulk, column))
 
 
 def integer(text: bytes, error: str = NOT_INTEGER) -> int:

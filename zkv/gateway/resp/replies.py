@@ -6,7 +6,7 @@ than RESP3, and `simplified` says what it shows instead.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -125,12 +125,10 @@ def encode(reply: Reply, protocol: int, output: list[bytes]) -> None:
     elif kind in _AGGREGATES or kind is Several:
         if kind is not Several:
             output.append(_AGGREGATES[kind] % len(reply))
-        for element in reply:
-            encode(element, protocol, output)
+        _encode_elements(reply, protocol, output)
     elif kind is dict:
         output.append(b"%%%d\r\n" % len(reply))
-        for element in chain.from_iterable(reply.items()):
-            encode(element, protocol, output)
+        _encode_elements(chain.from_iterable(reply.items()), protocol, output)
     elif kind is float:
         output.append(b",%b\r\n" % float_text(reply))
     elif kind is bool:
@@ -141,3 +139,12 @@ def encode(reply: Reply, protocol: int, output: list[bytes]) -> None:
     else:
         assert kind is ByProtocol, f"{kind} is no type of reply"
         encode(reply.resp3, protocol, output)
+
+
+def _encode_elements(elements: Iterable[Reply], protocol: int, output: list[bytes]) -> None:
+    """Append the encoding of each element. Most are short strings, for which a call of `encode` would cost most."""
+    for element in elements:
+        if type(element) is bytes and len(element) < _COPIED_BYTES:
+            output.append(b"$%d\r\n%b\r\n" % (len(element), element))
+        else:
+            encode(element, protocol, output)

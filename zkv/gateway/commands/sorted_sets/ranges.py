@@ -11,7 +11,7 @@ from typing import Any
 
 from zkv import AsyncClient, AsyncTransaction
 from zkv.gateway.commands.copies import stored_in
-from zkv.gateway.commands.members import scored, text_of, unless_failed
+from zkv.gateway.commands.members import scored, text_of, texts_of, unless_failed
 from zkv.gateway.commands.sorted_sets.intervals import Interval, by_name, by_score
 from zkv.gateway.commands.splitting import after_first_step, removal, splittable
 from zkv.gateway.execution.database import Database
@@ -98,7 +98,7 @@ def _range(query: _Query, key: bytes, start: bytes, stop: bytes, options: Sequen
 
     def reply(results: list[_Items]) -> Reply:
         items = query.items(results)
-        return scored(items) if query.with_scores else [text_of(member) for member, _ in items]
+        return scored(items) if query.with_scores else texts_of([member for member, _ in items])
 
     if len(reads) == 1:
         return KeyCommand(name, reads[0], lambda items: reply([items]), writes=False)
