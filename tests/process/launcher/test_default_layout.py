@@ -6,8 +6,12 @@ from itertools import pairwise
 
 import pytest
 
-from tests.process.support import NO_FAILOVER, WAIT_S, as_flags, run, succeed
+from tests.compat.support import server
+from tests.process.support import NO_FAILOVER, WAIT_S, as_flags, eventually, run, succeed
 from zkv import Client, LocalCluster
+from zkv.launcher.files.datadir import spec_files
+from zkv.launcher.spec import ClusterSpec
+from zkv.runtime.wal.verify import stored_state
 
 pytestmark = [pytest.mark.process, pytest.mark.default_layout]
 
@@ -78,6 +82,16 @@ def test_cluster_keeps_its_shards_without_its_run_directory_and_other_files(tmp_
         with LocalCluster(data_dir=data) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
             assert size_of(cluster.health()) == (2, 2, shards)
             assert kv.mget(list(ITEMS)) == list(ITEMS.values())
+
+
+def test_start_does_not_inherit_the_layout_of_a_first_start_that_was_killed_early(steady_cluster, tmp_path):
+    data = tmp_path / "data"
+    with server("manager", "--state-dir", data / "manager", "--bind=tcp://127.0.0.1:0", "--nodes=3", "--shards=1"):
+        eventually(lambda: stored_state(data / "manager"), "the manager stores its settings")
+    killed = ClusterSpec(str(tmp_path / "run"), 3, 3, data_dir=str(data), settings={"shards": 1})
+    for path, content in spec_files(killed, {}, formed=False).items():
+        path.write_bytes(content.data)
+    assert size_of(steady_cluster(nodes=2, replicas=1, data_dir=data).health()) == (2, 1, 1024)
 
 
 def test_dump_loads_from_many_shards_into_the_default_and_back(steady_cluster, tmp_path):

@@ -252,6 +252,8 @@ def open_data_dir(
             release_kept_space(data_dir / MANAGER)  # the launcher writes its files before the manager starts
             if spec.fresh:
                 delete(data_dir)
+            elif not members and stored.get("formed") is False:
+                _delete_unformed_state(data_dir)
             convert_plan(data_dir / SPEC_FILE, partial(_nodes_with_data, data_dir))
             if spec.restore:
                 for node in filter(is_copy, node_directories(data_dir)):
@@ -313,9 +315,25 @@ def delete(data_dir: Path) -> None:
     """Delete the cluster's data from the directory, and leave all other files."""
     for node in _used_nodes(data_dir):
         shutil.rmtree(node)
+    _delete_state(data_dir)
+    (data_dir / SPEC_FILE).unlink(missing_ok=True)
+
+
+def _delete_state(data_dir: Path) -> None:
     for file in data_dir.glob("manager/manager.sqlite*"):
         file.unlink()
-    (data_dir / SPEC_FILE).unlink(missing_ok=True)
+
+
+def _delete_unformed_state(data_dir: Path) -> None:
+    """Delete the state of a first start that was killed before its cluster formed.
+
+    The manager would prefer the nodes and shards in that state to those that this start has chosen.
+    """
+    from zkv.runtime.wal.verify import stored_state
+
+    state = stored_state(data_dir / MANAGER)
+    if state is not None and not state.map.version:
+        _delete_state(data_dir)
 
 
 def _resumed_members(spec: ClusterSpec, data_dir: Path) -> dict[str, NodeTraits]:
