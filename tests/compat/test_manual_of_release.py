@@ -32,6 +32,9 @@ CORRECTIONS = [
     ("docs/operating/resharding.md", "unset ZKV_SECRET_FILE &&", "export ZKV_SECRET_FILE=~/.local/share/zkv/secret &&"),
     # A cached function that no file defines needs a name. The changelog has this step.
     ("zkv/client/sync_client.py", "@kv.cached(ttl_s=60)", '@kv.cached(ttl_s=60, name="square")'),
+    # A new cluster has three nodes, and a small one has one shard. The changelog has both steps.
+    ("docs/tutorial.md", "$ zkv scratch\n", "$ zkv scratch --nodes 5\n"),
+    ("docs/operating/troubleshooting.md", "$ zkv scratch --nodes 2\n", "$ zkv scratch --nodes 2 --shards 1024\n"),
 ]
 """The file, old text and new text of each intended difference, with its reason.
 

@@ -292,7 +292,7 @@ def test_mistaken_restart_neither_empties_cluster_nor_disables_encryption(tmp_pa
     secret, data, there = str(tmp_path / "own"), tmp_path / "data", ("--run-dir", str(tmp_path / "run"))
     succeed("admin", "secret", "new", secret)
     LocalCluster(1, 1, shards=4, data_dir=data, secret=secret).close()
-    start = ("launch", "start", "--nodes=1", "--port=0", "--detach", f"--data-dir={data}", *there)
+    start = ("launch", "start", "--nodes=1", "--shards=4", "--port=0", "--detach", f"--data-dir={data}", *there)
     try:
         assert "128MiB" in run(*start, "--memory-limit=128").stderr
         assert secret in succeed(*start, "--durability=none")

@@ -65,7 +65,9 @@ def test_failed_start_gives_the_reason_as_text(tmp_path):
 
 
 def test_launcher_in_the_foreground_prints_only_json(tmp_path):
-    start = command("launch", "start", "--nodes=1", "--port=0", f"--run-dir={tmp_path}/run", "--log-format=json")
+    start = command(
+        "launch", "start", "--nodes=1", "--shards=1024", "--port=0", f"--run-dir={tmp_path}/run", "--log-format=json"
+    )
     with subprocess.Popen(start, env=environment(), stdout=subprocess.PIPE, stderr=subprocess.PIPE) as launcher:
         ready = launcher.stdout.readline()
         launcher.terminate()

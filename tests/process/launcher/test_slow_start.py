@@ -85,7 +85,8 @@ def test_stop_with_on_loss_reset_ends_the_manager_without_waiting_for_a_slow_nod
     (tmp_path / "sitecustomize.py").write_text(SLOW_EXIT)
     path = os.pathsep.join(filter(None, (str(tmp_path), environment().get("PYTHONPATH"))))
     try:
-        succeed("launch", "start", "--detach", "--port=0", "--nodes=1", "--on-loss=reset", PYTHONPATH=path, **here)
+        size = "--nodes=1", "--shards=1024"
+        succeed("launch", "start", "--detach", "--port=0", *size, "--on-loss=reset", PYTHONPATH=path, **here)
     finally:
         run("launch", "stop", **here)
     (log,) = tmp_path.rglob("launcher.log")
