@@ -48,7 +48,7 @@ CLASSES: Final = {
     "Testing": ("LocalCluster",),
 }
 """The classes by subject, in the order of the page. Each is followed by its asyncio version."""
-RESULTS: Final = [name for name in zkv.__all__ if hasattr(getattr(zkv, name), "_fields")]
+RESULTS: Final = [name for name in zkv.__all__ if isinstance(getattr(getattr(zkv, name), "_fields", None), tuple)]
 ERRORS: Final = re.findall(r"(?m)^ +(?:.*── )?([A-Z]\w+)", errors.__doc__ or "")
 """The exceptions, in the order of their tree."""
 
