@@ -51,8 +51,8 @@ def finish(steps: Any) -> Any:
     try:
         while True:
             result = steps.send(result)
-    except StopIteration:
-        return result
+    except StopIteration as end:
+        return result if end.value is None else end.value
 
 
 async def finish_async(steps: Any) -> Any:
@@ -63,8 +63,8 @@ async def finish_async(steps: Any) -> Any:
     try:
         while True:
             result = await steps.send(result)
-    except StopIteration:
-        return result
+    except StopIteration as end:
+        return result if end.value is None else end.value
 
 
 def key(number: int) -> str:
@@ -106,7 +106,9 @@ def _put(kv: Any, number: int) -> Any:
     return kv.put(key(number), VALUE)
 
 
-def _transact(kv: Any, function: Callable[..., Steps], *arguments: Any) -> Any:
+def transact(kv: Any, function: Callable[..., Steps], *arguments: Any) -> Any:
+    """Run the steps of `function` in a transaction of either client."""
+
     async def run_async(tx: Any) -> Any:
         return await finish_async(function(tx, *arguments))
 
@@ -271,10 +273,10 @@ WORKLOADS: Final = {
     ),
     "job": Workload(_run_job, _run_redis_job),
     "group": Workload(_handle_entries, _handle_redis_entries, is_concurrent=False),
-    "one-shard": Workload(lambda kv, n: _transact(kv, _transfer, (key(n), 1), (key(n), 2)), _redis_transfer),
-    "two-shards": Workload(lambda kv, n: _transact(kv, _transfer, *ACCOUNTS[n % SIZE]), _redis_transfer),
+    "one-shard": Workload(lambda kv, n: transact(kv, _transfer, (key(n), 1), (key(n), 2)), _redis_transfer),
+    "two-shards": Workload(lambda kv, n: transact(kv, _transfer, *ACCOUNTS[n % SIZE]), _redis_transfer),
     "counter": Workload(
-        lambda kv, n: _transact(kv, _count, n),
+        lambda kv, n: transact(kv, _count, n),
         lambda link, n: _write(link, ("MULTI",), ("SET", key(n), VALUE), ("INCR", "total"), ("EXEC",)),
     ),
     "gateway-get": Workload(_get, _get, uses_gateway=True),
