@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
-from itertools import groupby
+from itertools import groupby, repeat
 from numbers import Integral
 from operator import itemgetter
 from struct import Struct, error
@@ -50,6 +50,7 @@ _TEXT: Final = 2
 _NUMBER: Final = 3
 _PACKED_NUMBER: Final = bytes((_NUMBER,))
 _TERMINATOR: Final = b"\0\0"
+_BETWEEN_TEXTS: Final = _TERMINATOR.decode() + chr(_TEXT)
 _PARTITION_AT: Final = len(TUPLE_PREFIX) + 1
 _DOUBLE: Final = Struct(">d")
 _ORDERED: Final = Struct(">QH")
@@ -141,6 +142,20 @@ def unpack_element(packed: bytes) -> Element:
     if packed[0] == _NUMBER:
         return _unpack_number(packed, 1)
     return unpack_elements(packed)[0]
+
+
+def unpack_column(packed: Sequence[bytes]) -> list[Any]:
+    """Return the element in each of some encodings, each of which has exactly one. Raises ValueError."""
+    joined = b"".join(packed)
+    # Without escaped NULs, a column of str has NULs only in its terminators, so it can be decoded at once.
+    if joined and min(packed)[0] == max(packed)[0] == _TEXT and b"\0\xff" not in joined:
+        return joined[1 : -len(_TERMINATOR)].decode().split(_BETWEEN_TEXTS)
+    return list(map(unpack_element, packed))
+
+
+def unpack_numbers(packed: Iterable[bytes]) -> list[int | float]:
+    """Return the number with which each of some encodings begins. Raises ValueError."""
+    return list(map(_unpack_number, packed, repeat(1)))
 
 
 def _unpack_number(stored: bytes, at: int) -> int | float:

@@ -6,12 +6,14 @@ from functools import partial
 
 import pytest
 
-from tests.scenario.collection_calls import C, members
+from tests.scenario.collection_calls import C, call, members
 from tests.scenario.collection_runner import CollectionRunner, shrink_pages
 from tests.scenario.transaction_calls import cluster
 from tests.support.collection_changes import KINDS, outcome
 from zkv.client.collections.base import unless_empty
 from zkv.core.keys import split_member
+from zkv.core.node.collections import collection
+from zkv.core.node.entries import MAX_PACKED_BYTES, pack_entry, size_of_stored
 from zkv.errors import OutOfMemory
 
 
@@ -103,3 +105,15 @@ def test_deque_keeps_its_order_and_short_positions_through_many_inserts(pattern)
     assert deque(items) == model
     positions = [split_member(key)[1] for key in members(kv.bench.node("P"))]
     assert max(map(len, positions)) <= 8 + 300 // 4, "a position may grow by about a bit with each insert"
+
+
+@pytest.mark.parametrize("count", [1, 100, 200])
+@pytest.mark.parametrize("value_bytes", [10, MAX_PACKED_BYTES])
+def test_page_ends_with_the_value_that_fills_it(monkeypatch, count, value_bytes):
+    bench, items = cluster(), [(b"%03d" % number, b"%0*d" % (value_bytes, number)) for number in range(200)]
+    for start in range(0, len(items), 20):
+        call(bench, "hash.update", items[start : start + 20])
+    entry_bytes = size_of_stored(pack_entry(1, items[0][1], 0))
+    for page_bytes in (count * entry_bytes, (count - 1) * entry_bytes + 1):
+        monkeypatch.setattr(collection, "PAGE_BYTES", page_bytes)
+        assert call(bench, "hash.mget", [field for field, _ in items]) == [value for _, value in items[:count]]

@@ -12,7 +12,7 @@ from zkv.client.collections.loops import Loop
 from zkv.client.generics import Generic
 from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
 from zkv.client.results import E, MaybeNone, V
-from zkv.core.keys import Element
+from zkv.core.keys import Element, unpack_column
 
 if TYPE_CHECKING:
     from zkv.client import signatures
@@ -165,7 +165,7 @@ class HashOperations(CollectionOperations, Generic[E, V]):
             more_fields, more_values, has_more = yield from self._call("page", fields[-1], True)
             fields += more_fields
             values += more_values
-        return dict(zip(map(unpacked_element, fields), self._codec.decode_column(values, None), strict=True))
+        return dict(zip(unpack_column(fields), self._codec.decode_column(values, None), strict=True))
 
     @operation
     def _fields(self) -> Generator[Step, Any, list[E]]:
@@ -188,7 +188,7 @@ class HashOperations(CollectionOperations, Generic[E, V]):
         """
         cursor = b"" if after is None else _field(after)
         packed, values, has_more = yield from self._call("page", cursor, True)
-        fields = list(map(unpacked_element, packed))
+        fields = unpack_column(packed)
         page = dict(zip(fields, self._codec.decode_column(values, None), strict=True))
         position = fields[-1] if has_more else None
         return page, position

@@ -15,11 +15,10 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import Any, Final, Protocol, TypeVar
 
 from zkv.client.collections.calls import CollectionCalls, versioned_call_plan
-from zkv.client.collections.elements import unpacked_element
 from zkv.client.collections.selections import Selection
 from zkv.client.plans import Procedure
 from zkv.client.results import StoredKey
-from zkv.core.keys import unpack_elements
+from zkv.core.keys import NUMBER_BYTES, unpack_column
 from zkv.core.protocol.collections import GROWS, VERBS
 
 T = TypeVar("T")
@@ -125,7 +124,7 @@ class Loop:
         """Advance beyond a page, and return its names."""
         if items:
             self._cursor = items[-1]
-        return list(map(unpacked_element, items))
+        return unpack_column(items)
 
     def _read_rest(self) -> Procedure[list[Any]]:
         rest = [self._cursor]
@@ -136,7 +135,7 @@ class Loop:
         return rest
 
     def _unvisited(self, rest: list[Any]) -> list[Any]:
-        return [unpacked_element(item) for item in rest if item > self._cursor]
+        return unpack_column([item for item in rest if item > self._cursor])
 
 
 class ScoreLoop(Loop):
@@ -157,7 +156,7 @@ class ScoreLoop(Loop):
     def _visit(self, items: list[bytes]) -> list[Any]:
         if items:
             self._cursor = items[-1]
-        members = [member for _, member in map(unpack_elements, items)]
+        members = unpack_column([place[NUMBER_BYTES:] for place in items])
         self._visited.update(members)
         return members
 

@@ -13,7 +13,7 @@ from zkv.client.collections.loops import Loop
 from zkv.client.generics import Generic
 from zkv.client.plans import Awaiting, Blocking, Plan, Procedure, Step, operation
 from zkv.client.results import E
-from zkv.core.keys import Element, pack_element
+from zkv.core.keys import Element, pack_element, unpack_column
 from zkv.core.protocol.collections import BRIEF_ITEMS
 from zkv.runtime.randomness import SYSTEM_RANDOM
 from zkv.values.codes import short
@@ -110,7 +110,7 @@ class SetOperations(CollectionOperations, Generic[E]):
         (3, [3, 2])
         """
         members = yield from self._pop("pop", checked_count(n, "n", 1), undo=self._put_back)
-        return list(map(unpacked_element, members))
+        return unpack_column(members)
 
     @operation
     def copy(self) -> Generator[Step, Any, set[E]]:
@@ -133,7 +133,7 @@ class SetOperations(CollectionOperations, Generic[E]):
         """
         cursor = b"" if after is None else _member(after)
         packed, has_more = yield from self._call("page", cursor)
-        members = list(map(unpacked_element, packed))
+        members = unpack_column(packed)
         position = members[-1] if has_more else None
         return members, position
 
@@ -142,7 +142,7 @@ class SetOperations(CollectionOperations, Generic[E]):
         """Do what `pop_many` does, but choose the members uniformly."""
         draws = [SYSTEM_RANDOM.getrandbits(63) for _ in range(min(most, BRIEF_ITEMS))]
         members = yield from self._pop("pop_at", draws, undo=self._put_back)
-        return list(map(unpacked_element, members))
+        return unpack_column(members)
 
     @operation
     def _undo_pop(self, members: list[Any]) -> Generator[Step, Any, None]:
@@ -155,7 +155,7 @@ class SetOperations(CollectionOperations, Generic[E]):
         while has_more:
             more, has_more = yield from self._call("page", members[-1])
             members += more
-        return list(map(unpacked_element, members))
+        return unpack_column(members)
 
     def _put_back(self, members: list[bytes]) -> Procedure[Any]:
         return self._call_to_put_back("add", members)
