@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
+from itertools import repeat
 from typing import Any, Final, NamedTuple
 
 from zkv.client.arguments import checked_key, plain_number
@@ -13,7 +14,7 @@ from zkv.client.translate import listed_values
 from zkv.core import operations
 from zkv.core.client.calls import OpResult
 from zkv.core.durations import Duration
-from zkv.core.keys import END, Element, TupleKey, partition_prefix
+from zkv.core.keys import END, Element, TupleKey, partition_prefix, unpack_elements
 from zkv.core.protocol import messages, wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError
@@ -43,9 +44,16 @@ class RangeRow(NamedTuple):
     version: int
     server: str
 
-    def decoded(self, codec: Encoding) -> Entry[Any]:
-        """Return the entry as the application sees it."""
-        return Entry(user_key(self.key), listed_values(codec, [self.value])[0], self.version, self.server)
+
+def decoded_rows(rows: Sequence[RangeRow], codec: Encoding) -> list[Entry[Any]]:
+    """Return rows of one partition as the application sees them."""
+    if not rows:
+        return []
+    stored_keys, values, versions, servers = zip(*rows, strict=True)
+    partition = (user_key(stored_keys[0])[0],)
+    keys = [partition + unpack_elements(key, len(partition_prefix(key))) for key in stored_keys]
+    entries = zip(keys, listed_values(codec, values), versions, servers, strict=True)
+    return list(map(wire.new_tuple, repeat(Entry), entries))
 
 
 class RangeResult(NamedTuple):
@@ -101,8 +109,9 @@ def read_range(
     def finish(reply: OpResult, shard_map: ShardMap) -> tuple[list[RangeRow], bytes | None]:
         page = messages.Page(*reply.value)
         server = shard_map.name_of(reply.source)
-        rows: Any = zip(page.keys or (), page.values or (), wire.unpack_u64(page.versions), strict=True)
-        return [RangeRow(key, value, version, server) for key, value, version in rows], page.next
+        keys = page.keys or ()
+        rows = zip(keys, page.values or (), wire.unpack_u64(page.versions), repeat(server, len(keys)), strict=True)
+        return list(map(wire.new_tuple, repeat(RangeRow), rows)), page.next
 
     partition, low, high = interval
     found: list[RangeRow] = []
@@ -162,6 +171,6 @@ class RangeOperations:
 
         def steps() -> Generator[Step, Any, list[Entry[tuple[Any, ...]]]]:
             rows, _, _ = yield from read_range(interval, count, timeout_s, reverse=reverse)
-            return [row.decoded(self._codec) for row in rows]
+            return decoded_rows(rows, self._codec)
 
         return steps()

@@ -20,7 +20,7 @@ from zkv.client.collections.sorted_sets import SortedSetOperations
 from zkv.client.operations import KeyOperations
 from zkv.client.pipelines import PipelineOperations
 from zkv.client.plans import Handle, One, Procedure
-from zkv.client.ranges import checked_interval, checked_limit, read_range
+from zkv.client.ranges import checked_interval, checked_limit, decoded_rows, read_range
 from zkv.client.streams.ids import StreamEntry, StreamId, packed_new_id
 from zkv.client.streams.stream import StreamOperations
 from zkv.client.transactions.interface import TransactionOperations
@@ -213,5 +213,5 @@ def _range(call: ModelCall, tx: TransactionOperations | None) -> Procedure[Any]:
         found = yield from read_range(interval, limit, None, reverse=options["reverse"])
         if found.requests > 1:
             return NO_RESULT  # several pages need not show one moment
-        entries = [row.decoded(TYPED) for row in found.rows]
+        entries = decoded_rows(found.rows, TYPED)
     return [(entry.key, entry.value) for entry in entries]

@@ -24,7 +24,7 @@ from zkv.client.plans import (
     operation,
     returns_coroutine,
 )
-from zkv.client.ranges import Bound, RangeRow, checked_interval, checked_limit, read_range
+from zkv.client.ranges import Bound, RangeRow, checked_interval, checked_limit, decoded_rows, read_range
 from zkv.client.results import Entry, Key, StoredKey
 from zkv.client.transactions.commit import TransactionAttempt
 from zkv.client.transactions.coordinator import Coordinator
@@ -153,7 +153,7 @@ class TransactionOperations(KeyOperations, TransactionView):
         )
         merged = {row.key: row for row in rows} | own
         present = [merged[key] for key in sorted(merged, reverse=bool(reverse)) if merged[key].value is not None]
-        return [row.decoded(self._codec) for row in present[:count]]
+        return decoded_rows(present[:count], self._codec)
 
     @operation
     def cas(self, key: Key, value: Any, *, version: int, ttl_s: Duration | None = None) -> Generator[Step, Any, bool]:
