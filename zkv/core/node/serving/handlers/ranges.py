@@ -7,13 +7,15 @@ is the bound at which it ends, without the partition.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Sequence
 from functools import partial
 from itertools import accumulate, repeat
+from operator import add
 from typing import Any, Final, NamedTuple
 
 from zkv.core.keys import is_tuple, partition_prefix
-from zkv.core.node.entries import is_tombstone, size_of_stored, spilled_length
+from zkv.core.node.entries import has_tombstone, is_tombstone, size_of_stored, spilled_length
 from zkv.core.node.execution import validation
 from zkv.core.node.execution.blockers import Blocker
 from zkv.core.node.memory.expiration import Expiration
@@ -53,9 +55,12 @@ def select(store: Store, shard: int, request: ClientRequest, position: int) -> S
     limit, reverse = divmod(request.operands[position], 2)  # the lowest bit asks for descending order
     limit = min(limit, PAGE_KEYS)
     keys = store.index.select(shard, low, high, limit, reverse=bool(reverse))
-    entries = zip(keys, store.entries_in(shard, keys), strict=True)
-    sizes = list(accumulate(len(key) + size_of_stored(entry) + spilled_length(entry) for key, entry in entries))
-    count = max(1, sum(size <= REPLY_BYTES for size in sizes))  # one entry may exceed the size of a reply
+    entries = store.entries_in(shard, keys)
+    row_sizes = map(add, map(len, keys), map(size_of_stored, entries))
+    if store.spilled_bytes:
+        row_sizes = map(add, row_sizes, map(spilled_length, entries))
+    sizes = list(accumulate(row_sizes))
+    count = max(1, bisect_right(sizes, REPLY_BYTES))  # one entry may exceed the size of a reply
     if _is_last_page(count, len(keys), limit):
         return Selection(keys, low, high, None, max(sizes, default=0))
     last = keys[count - 1]
@@ -130,6 +135,9 @@ class RangeHandler(PrimaryHandler):
         # Expired entries are deleted first. A lock or a client's cache can prevent that for a while.
         if self._expiration.is_behind and not self._expiration.expire_on_access(repeat(shard, len(keys)), keys):
             return None
-        keys = [key for key in keys if not is_tombstone(store.entry(shard, key))]
-        entries = self.state.storage.overflow.load_values(store.entries_in(shard, keys))
+        stored = store.entries_in(shard, keys)
+        if has_tombstone(stored):  # some keys have just expired
+            keys = [key for key, entry in zip(keys, stored, strict=True) if not is_tombstone(entry)]
+            stored = store.entries_in(shard, keys)
+        entries = self.state.storage.overflow.load_values(stored)
         return None if entries is None else page_of(keys, entries)._replace(next=selection.next)
