@@ -5,6 +5,7 @@ from itertools import count
 import pytest
 
 from tests.scenario.collection_calls import C, all_members, call
+from tests.scenario.memory.test_memory import keys_of
 from tests.scenario.transaction_calls import Runner, cluster, primary
 from tests.scenario.transactions.test_transaction_drafts import take_over
 from tests.simulator.variants.load_run import copy_of
@@ -13,7 +14,7 @@ from zkv.core.protocol import replacements, wire
 from zkv.core.protocol.collections import HASH, KIND_NAMES, PREFIX_OF, QUEUE, SET, STREAM
 from zkv.core.protocol.replacements import Instalment, read_instalment
 from zkv.dump import rebuilding
-from zkv.dump.replacing import Replacer
+from zkv.dump.replacing import Replacer, instalments_of
 from zkv.dump.sizes import least_size_of
 from zkv.dump.tally import WriteTally
 from zkv.errors import OutOfMemory, TimedOut, ZkvError
@@ -161,3 +162,39 @@ def test_if_absent_also_holds_in_the_attempt_after_a_takeover():
     numbers = count()
     runner.before = lambda _: actions.get(next(numbers), lambda: None)()
     assert (load(runner, HASH, if_absent=True), length_of(runner, HASH)) == ((0, 0, 1), 1)
+
+
+def replace_all(bench, copies, *, if_absent=False):
+    """Send the only instalment of each copy in one request."""
+    values = [wire.pack(next(instalments_of(copy, if_absent=if_absent))[0]) for copy in copies]
+    return bench.op(operations.REPLACE, "P", [copy.key for copy in copies], values)
+
+
+def test_small_hashes_and_sets_of_a_request_are_replaced_in_one_part():
+    bench, keys, written = cluster(), keys_of(0, 6), []
+    bench.node("P").primary.before_dumped_write = written.append
+    kinds = HASH, SET, HASH, QUEUE, SET, HASH
+    replace_all(bench, [copy_of(key, kind, 1, 2) for key, kind in zip(keys, kinds, strict=True)])
+    assert [[key for key in part.keys if key in keys] for part in written] == [keys[:3], keys[3:4], keys[4:]]
+    versions = [version for part in written for version in part.versions]
+    assert versions == sorted(versions)
+
+
+def test_joined_replacements_see_each_other_and_keep_their_results_after_a_failover():
+    bench, (first, second) = cluster(s="PBD"), keys_of(0, 2)
+    copies = [copy_of(first, HASH, 1, 2), copy_of(second, SET, 1, 2), copy_of(first, HASH, 2, 3)]
+    ask = replace_all(bench, copies, if_absent=True)
+    results = [wire.unpack(result) for result in ask.results]
+    assert results[0] != results[1]
+    assert results[2] == replacements.KEPT
+    bench.fail_over("P", s="BD")
+    bench.advance(1500)
+    assert bench.again(ask, "B").results == ask.results
+    assert call(bench, "hash.length", key=first, client="r") == 2
+
+
+def test_small_hashes_of_one_request_do_not_overfill_a_node():
+    bench = cluster(memory_limit_bytes=10_000)
+    ask = replace_all(bench, [copy_of(key, HASH, 1, 3) for key in keys_of(0, 100)])
+    assert set(ask.statuses) == {"OK", "NO_ROOM"}
+    assert bench.node("P").state.storage.store.bytes <= 10_000

@@ -40,7 +40,7 @@ WORK_WEIGHT: Final = 8
 """The factor for `Staging.work_bytes`."""
 DRAFT_ROWS: Final = SHARE_ENTRIES + SHARE_NEW_ENTRIES
 """The entries that a draft may stage. The commit writes fewer, because each call stages the header again."""
-_JOINABLE: Final = operations.COLLECTION, operations.SERIES
+_JOINABLE: Final = operations.COLLECTION, operations.SERIES, operations.REPLACE
 
 
 class CollectionExecutor:
@@ -168,8 +168,14 @@ class CollectionExecutor:
             rows, generation = replacement.prepare(op.value, expires_ms)
         finally:
             self._handled_bytes += _work_of(replacement)
+        result = wire.pack(generation)
+        if self._joined:
+            if self._joined.admit(rows):
+                self._joined.add(at, shard, rows, result)
+                return result
+            self._joined.apply()  # they have lower versions
         writer = Writer(request.client, request.batch, request.watermark, request.index_at(at))
-        return self.steps.apply(writer, shard, rows, wire.pack(generation))
+        return self.steps.apply(writer, shard, rows, result)
 
     def _admit(self, staging: Staging, request: ClientRequest, at: int) -> None:
         """Raise `Failed` unless there is room for the staged writes of a call."""

@@ -1,5 +1,7 @@
 """Apply a request's calls on many inline collections as one part, because each part has a fixed cost at every replica.
 
+The replacements of such collections by a load are joined in the same way.
+
 The rows keep their order, their identities and their results, so the replicas store the same (SAFETY 42).
 
 Invariant: while rows wait here, the primary writes nothing else, and evaluates no operation on their keys.
@@ -21,6 +23,7 @@ from zkv.core.node.storage.locks import Key
 from zkv.core.protocol import inline
 from zkv.core.protocol.collections import VERBS
 from zkv.core.protocol.messages import WritesPart
+from zkv.core.protocol.replacements import Instalment
 from zkv.core.protocol.steps import Op
 
 
@@ -44,6 +47,16 @@ class JoinedCalls:
         for op in ops:
             if op.op == operations.COLLECTION and VERBS[op.value[0]].kind not in inline.KINDS:
                 self.apply()
+            if op.op == operations.REPLACE and not self._is_independent(op.value):
+                self.apply()
+
+    def _is_independent(self, instalment: Instalment) -> bool:
+        """Return whether the evaluation of an instalment depends only on its key, and evicts nothing."""
+        if self._steps.memory.is_active:  # its admission must see the memory that the waiting rows take
+            return False
+        is_whole = instalment.is_last and not instalment.number
+        first_verb = instalment.calls[0][0]
+        return is_whole and VERBS[first_verb].kind in inline.KINDS
 
     def admit(self, rows: Sequence[Row]) -> bool:
         """Return whether the staged rows of a call or series may be added, because they certainly have room."""
