@@ -162,7 +162,7 @@ def largest(large: Collections, pid: int, rounds: int) -> None:
 @click.option("--items", type=click.IntRange(min=50_000), default=1_000_000, show_default=True, help="The large size.")
 @announced(180)
 def main(parts: tuple[str, ...], rounds: int, items: int) -> None:
-    with LocalCluster(1) as cluster, cluster.client(timeout_s=TIMEOUT_S) as kv:
+    with LocalCluster(1, shards=1024) as cluster, cluster.client(timeout_s=TIMEOUT_S) as kv:
         large = Collections(kv, items)
         if not parts or "growth" in parts:
             growth(Collections(kv, SMALL), large, rounds)

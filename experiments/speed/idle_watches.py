@@ -50,7 +50,9 @@ def start_cluster() -> str:
     from zkv import LocalCluster
 
     stack = _state["stack"] = ExitStack()
-    cluster = stack.enter_context(LocalCluster(nodes=3, suspect_ms=20_000, dead_ms=30_000, start_timeout_s=60))
+    cluster = stack.enter_context(
+        LocalCluster(nodes=3, shards=1024, suspect_ms=20_000, dead_ms=30_000, start_timeout_s=60)
+    )
     _state["kv"] = stack.enter_context(cluster.client(timeout_s=60))
     write("mput of 1000")
     return cluster.manager

@@ -148,7 +148,7 @@ def run(
     with ExitStack() as stack:
         for replicas, measurement in measured.items():
             step(f"{title}: starting {nodes} nodes with --replicas {replicas}")
-            cluster = stack.enter_context(LocalCluster(nodes, replicas, **SETTINGS))
+            cluster = stack.enter_context(LocalCluster(nodes, replicas, shards=1024, **SETTINGS))
             clients[replicas] = stack.enter_context(cluster.client(timeout_s=TIMEOUT_S))
             pids[replicas] = [node["pid"] for node in cluster.status()["nodes"]]
             measurement.groups = count_groups(cluster.manager)

@@ -183,12 +183,12 @@ def compare_rates_with_failures(children: Children, kv: Client, seconds: float) 
 @announced(410)
 def main(rounds: int, jobs: int, failures: bool, seconds: float) -> None:
     if failures:
-        with LocalCluster(nodes=3, replicas=3) as cluster, cluster.client() as kv, Children() as children:
+        with LocalCluster(3, 3, shards=1024) as cluster, cluster.client() as kv, Children() as children:
             compare_rates_with_failures(children, kv, seconds)
         return
     if missing := redis_servers.missing():
         raise click.ClickException(f"install {missing}")
-    with LocalCluster(nodes=3, replicas=3) as cluster, cluster.client() as kv, Children() as children:
+    with LocalCluster(3, 3, shards=1024) as cluster, cluster.client() as kv, Children() as children:
         (children.directory / "empty_jobs.py").write_text(MODULE)
         url = f"redis://{HOST}:{redis_servers.start_redis(children)}"
         sides = {

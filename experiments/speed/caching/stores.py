@@ -50,7 +50,7 @@ class Stores:
     def __init__(self, stack: ExitStack, deployment: Deployment, redis: Redis | None) -> None:
         nodes, replicas, secret = deployment
         self.stack, self.redis = stack, redis
-        self.cluster = stack.enter_context(stored_cluster(nodes, replicas, secret=secret))
+        self.cluster = stack.enter_context(stored_cluster(nodes, replicas, shards=1024, secret=secret))
         self.runner = stack.enter_context(asyncio.Runner())
         if redis:
             children = stack.enter_context(Children())

@@ -91,7 +91,7 @@ class Testbed:
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(OPEN_FILES, hard)), hard))
         self._children = stack.enter_context(Children())
         options: dict[str, Any] = {"data_dir": self._children.directory / "data"} if secret else {}
-        cluster = self._cluster = stack.enter_context(LocalCluster(NODES, NODES, **options))
+        cluster = self._cluster = stack.enter_context(LocalCluster(NODES, NODES, shards=1024, **options))
         self.zkv, self.gateway = Store(cluster.manager, secret=cluster.secret or None), self._start_gateway("redis")
         self.redis = None
         if with_redis:
