@@ -2,15 +2,16 @@
 
 Both versions run at the same time and take turns. Each figure is a median, and a ratio above 1 favours the current
 code. The ratio is followed by its 95 % confidence interval, if there are enough rounds. The cases are the uncontended
-calls of both clients, batches, single calls to a cluster with a secret, the earlier client on the current cluster, the
-CPU time of an idle cluster, and the time of a put whose primary has just been killed. Nothing is recorded.
+calls of both clients, batches, five calls by 4 threads and by 100 tasks, single calls to a cluster with a secret, the
+earlier client on the current cluster, the CPU time of an idle cluster, and the time of a put whose primary has just
+been killed. All clusters have 1,024 shards. Nothing is recorded.
 
 Two clusters of the same version can differ by a few per cent, so the uncontended calls use several pairs of clusters.
 The earlier commit must be that of the last release, or a later one.
 
 \b
     python experiments/speed/release.py main
-    python experiments/speed/release.py HEAD~5 --faults 0
+    python experiments/speed/release.py HEAD~5 --faults 0 --disk
 """
 
 from __future__ import annotations
@@ -105,12 +106,12 @@ def compare(case: str, command: str, earlier: Worker, current: Worker, rounds: i
     show(case, in_turn(command, earlier, current, rounds))
 
 
-def compare_calls(old: Path, rounds: int, clusters: int) -> None:
+def compare_calls(old: Path, rounds: int, clusters: int, mode: str) -> None:
     """Compare the uncontended calls, with `rounds` turns on each pair of clusters."""
     costs: defaultdict[str, Costs] = defaultdict(list)
     for _ in range(clusters):
         with ExitStack() as stack:
-            earlier, current = (Worker(stack, home, "3", "open") for home in (old, ROOT))
+            earlier, current = (Worker(stack, home, "3", mode) for home in (old, ROOT))
             for call in earlier.ask("calls").split(";"):
                 costs[call] += in_turn(call, earlier, current, 1 + rounds)[1:]  # the first round only warms up
     for call, found in costs.items():
@@ -122,11 +123,12 @@ def compare_calls(old: Path, rounds: int, clusters: int) -> None:
 @click.option("--rounds", type=click.IntRange(min=1), default=20, show_default=True, help="Turns of single calls.")
 @click.option("--faults", type=click.IntRange(min=0), default=7, show_default=True, help="Failovers; 0 for calls only.")
 @click.option("--clusters", type=click.IntRange(min=1), default=4, show_default=True, help="Pairs of clusters.")
-@announced(240)
-def main(commit: str, rounds: int, faults: int, clusters: int) -> None:
+@click.option("--disk", is_flag=True, help="Let the clusters of the uncontended calls sync each write to disk.")
+@announced(480)
+def main(commit: str, rounds: int, faults: int, clusters: int, disk: bool) -> None:
     with checked_out(commit) as old:
         click.echo(f"{'':44}{commit:>10}{'current':>10}{'ratio':>8}")
-        compare_calls(old, rounds, clusters)
+        compare_calls(old, rounds, clusters, "disk" if disk else "open")
         if not faults:
             return
         with ExitStack() as stack:

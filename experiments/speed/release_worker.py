@@ -1,7 +1,7 @@
 """The worker of `release` and `locks`. It measures whichever version of zkv is on its path.
 
-Its arguments are a number of nodes and "secure" or "open", to start a cluster with three replicas, or else the endpoint
-of a manager. Each input line names a function of `commands`, whose result is printed.
+Its arguments are a number of nodes and "secure", "open" or "disk", to start a cluster with three replicas and 1,024
+shards, or else the endpoint of a manager. Each input line names a function of `commands`, whose result is printed.
 """
 
 from __future__ import annotations
@@ -14,12 +14,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 from zkv import AsyncClient, Client, LocalCluster
 
 KEYS: Final = [f"key{number}" for number in range(200)]
 VALUE: Final = b"x" * 100
+SMALL_BATCH: Final = dict.fromkeys(KEYS[:100], VALUE)
 BATCH: Final = {f"batch{number}": VALUE for number in range(4096)}
 LARGE_BATCH: Final = {f"large{number}": bytes(1000) for number in range(2048)}
 FIELDS: Final = dict.fromkeys(KEYS, VALUE)
@@ -28,10 +30,14 @@ SETTLE_S: Final = 3.0
 IDLE_S: Final = 2.0
 TURN_S: Final = 0.03
 """Turns are short, so that both versions see the same state of the machine."""
-LOCK_TURN_S: Final = 0.1
+CONCURRENT_TURN_S: Final = 0.1
+CONCURRENT_CALLS: Final = ("get", "put", "100 puts", "transfer in two shards", "put, take and done")
 LOCK_CALLERS: Final = (1, 4, 100)
 TIMEOUT_S: Final = 60.0
 """The last of many callers may wait long for a lock on a busy machine."""
+
+Cases = dict[str, Callable[[], float]]
+"""Measurements by name."""
 
 
 def call_ms(call: Callable[[str], object], keys: list[str] = KEYS) -> float:
@@ -96,6 +102,7 @@ def single_calls(kv: Any) -> dict[str, Callable[[str], Any]]:
     return {
         "get": kv.get,
         "put": lambda key: kv.put(key, VALUE),
+        "100 puts": lambda _: kv.mput(SMALL_BATCH),
         "update": lambda key: kv.update(f"total:{key}", lambda total: total + 1, 0),
         "lock": async_lock if is_async else lock,
         "put, take and done": async_job if is_async else job,
@@ -107,50 +114,59 @@ def single_calls(kv: Any) -> dict[str, Callable[[str], Any]]:
     }
 
 
-def threads_lock_ms(kv: Client, pool: ThreadPoolExecutor, names: list[str]) -> float:
-    """Let a thread for each name acquire and release that lock for a turn. Return the time per acquisition."""
+def threads_ms(call: Callable[[str], object], pool: ThreadPoolExecutor, keys: list[str]) -> float:
+    """Let a thread for each of `keys` repeat a call on it for a turn. Return the time per call."""
 
-    def repeat(name: str) -> int:
+    def repeat(key: str) -> int:
         count = 0
-        while not count or time.perf_counter() - began_s < LOCK_TURN_S:
-            with kv.lock(name):
-                count += 1
+        while not count or time.perf_counter() - began_s < CONCURRENT_TURN_S:
+            call(key)
+            count += 1
         return count
 
     began_s = time.perf_counter()
-    total = sum(pool.map(repeat, names))
+    total = sum(pool.map(repeat, keys))
     return 1000 * (time.perf_counter() - began_s) / total
 
 
-async def tasks_lock_ms(kv: AsyncClient, names: list[str]) -> float:
-    """Like `threads_lock_ms`, with tasks."""
+async def tasks_ms(call: Callable[[str], Awaitable[object]], keys: list[str]) -> float:
+    """Like `threads_ms`, with tasks."""
 
-    async def repeat(name: str) -> int:
+    async def repeat(key: str) -> int:
         count = 0
-        while not count or time.perf_counter() - began_s < LOCK_TURN_S:
-            async with kv.lock(name):
-                count += 1
+        while not count or time.perf_counter() - began_s < CONCURRENT_TURN_S:
+            await call(key)
+            count += 1
         return count
 
     began_s = time.perf_counter()
-    total = sum(await asyncio.gather(*map(repeat, names)))
+    total = sum(await asyncio.gather(*map(repeat, keys)))
     return 1000 * (time.perf_counter() - began_s) / total
 
 
-def lock_cases(kv: Client, async_kv: AsyncClient, runner: asyncio.Runner) -> dict[str, Callable[[], float]]:
-    """Return the measurements of locks by name."""
-
-    def run_tasks(names: list[str]) -> float:
-        return runner.run(tasks_lock_ms(async_kv, names))
-
+def concurrent_cases(kv: Client, async_kv: AsyncClient, runner: asyncio.Runner) -> tuple[Cases, Cases]:
+    """Return the measurements of locks, and those of other calls with several callers."""
     pool = ThreadPoolExecutor(max(LOCK_CALLERS))  # it starts its threads only when they are needed
-    cases: dict[str, Callable[[], float]] = {}
-    for kind, measure in (("threads", partial(threads_lock_ms, kv, pool)), ("tasks", run_tasks)):
+    blocking_calls = single_calls(kv)
+    async_calls = single_calls(async_kv)
+
+    def run_threads(name: str, keys: list[str]) -> float:
+        return threads_ms(blocking_calls[name], pool, keys)
+
+    def run_tasks(name: str, keys: list[str]) -> float:
+        return runner.run(tasks_ms(async_calls[name], keys))
+
+    locks: Cases = {}
+    for kind, measure in (("threads", run_threads), ("tasks", run_tasks)):
         for callers in LOCK_CALLERS:
-            cases[f"{kind}: {callers}, a lock each"] = partial(measure, KEYS[:callers])
+            locks[f"{kind}: {callers}, a lock each"] = partial(measure, "lock", KEYS[:callers])
             if callers > 1:
-                cases[f"{kind}: {callers}, one lock"] = partial(measure, KEYS[:1] * callers)
-    return cases
+                locks[f"{kind}: {callers}, one lock"] = partial(measure, "lock", KEYS[:1] * callers)
+    others: Cases = {}
+    for name in CONCURRENT_CALLS:
+        others[f"{name} by 4 threads"] = partial(run_threads, name, KEYS[:4])
+        others[f"{name} by 100 tasks"] = partial(run_tasks, name, KEYS[:100])
+    return locks, others
 
 
 def cpu_ms(cluster: LocalCluster) -> float:
@@ -192,10 +208,11 @@ def commands(
     calls |= {f"{name} with asyncio": partial(run_async, call) for name, call in single_calls(async_kv).items()}
     calls["mget"] = lambda: call_ms(lambda _: kv.mget(list(BATCH)), KEYS[:2])
     calls["mput"] = lambda: call_ms(lambda _: kv.mput(BATCH), KEYS[:2])
+    locks, concurrent = concurrent_cases(kv, async_kv, runner)
+    calls |= concurrent
     names = ";".join(calls)
     calls["mput-large"] = lambda: call_ms(lambda _: kv.mput(LARGE_BATCH), KEYS[:1])
     calls["hash"] = lambda: call_ms(lambda key: kv.hash(f"hash:{key}").update(FIELDS), KEYS[:2])
-    locks = lock_cases(kv, async_kv, runner)
     lists = {"calls": lambda: names, "locks": lambda: ";".join(locks)}
     return {"manager": lambda: kv.manager, "idle": idle, "failover": failover, **lists, **calls, **locks}
 
@@ -204,7 +221,10 @@ def main() -> None:
     with ExitStack() as stack:
         cluster = None
         if len(sys.argv) == 3:
-            cluster = stack.enter_context(LocalCluster(int(sys.argv[1]), 3, secure=sys.argv[2] == "secure"))
+            options: dict[str, Any] = {"secure": sys.argv[2] == "secure"}
+            if sys.argv[2] == "disk":
+                options |= {"data_dir": stack.enter_context(TemporaryDirectory()), "durability": "disk"}
+            cluster = stack.enter_context(LocalCluster(int(sys.argv[1]), 3, shards=1024, **options))
         kv = stack.enter_context(
             Client(sys.argv[1], TIMEOUT_S) if cluster is None else cluster.client(timeout_s=TIMEOUT_S)
         )
