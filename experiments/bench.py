@@ -42,7 +42,8 @@ class Script(NamedTuple):
 
 EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "throughput": [Script("speed/throughput.py --runs 5", 650, 1200)],
-    "calls": [Script("speed/calls.py", 260, 1000)],
+    "peers": [Script("speed/peers.py", 140, 500), Script("speed/peers.py --slow-sync", 120, 500)],
+    "calls": [Script("speed/calls.py", 170, 700)],
     "floor": [Script("speed/floor.py", 25, 120)],
     "latency": [Script("latency/latency.py", 100, 180)],
     "balancing": [Script("latency/balancing.py --runs 3", 110, 400)],
@@ -54,7 +55,6 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     ],
     "maintenance": [Script("elasticity/maintenance.py", 135, 400)],
     "resharding": [Script("elasticity/resharding.py", 200, 400)],
-    "deployments": [Script("speed/deployments.py", 60, 150)],
     "cached_reads": [Script("speed/cached_reads.py", 140, 400)],
     "gateway": [Script("gateway/speed.py --rounds 3", 70, 400)],
     "celery": [Script("frameworks/celery_tasks.py --part speed --rounds 3", 35, 200)],

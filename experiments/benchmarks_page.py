@@ -26,10 +26,10 @@ README: Final = ROOT / "README.md"
 HEADLINE: Final = re.compile(r"(?<=<!-- headline figures -->\n).*?(?=<!-- end of headline figures -->)", re.DOTALL)
 WIDTH: Final = 120
 USED: Final = (
+    "peers",
     "calls",
     "floor",
     "resharding",
-    "deployments",
     "cached_reads",
     "gateway",
     "celery",
@@ -48,9 +48,11 @@ USED: Final = (
     "idle",
     "scale",
 )
+COMPARED: Final = {"get": "`get`", "put": "`put`", "mput-100": "100 puts", "transfer": "transfer", "job": "job"}
+PEERS: Final = ("etcd", "Redis")
+DISKS: Final = {False: "On this machine's disk", True: "With an imitated sync of 1 ms"}
+"""By whether the sync is imitated."""
 CALLS: Final = {
-    "get": "`get`",
-    "put": "`put`",
     "mget-5": "`mget` of 5 keys",
     "mget-5-miss": "`mget` of 5 keys, one missing",
     "mget-5-mix": "`mget` of 5 keys, with 5 % writes to them",
@@ -59,10 +61,7 @@ CALLS: Final = {
     "pipeline": "pipeline of `incr` and `touch`",
     "hash-get": "hash: `get`",
     "sorted-incr": "sorted set: `incr`",
-    "job": "queue: put, take and complete a job",
     "group": "stream: add, consume and trim 100 entries",
-    "one-shard": "transaction in one shard",
-    "two-shards": "transaction across two shards",
     "counter": "transaction on a shared counter",
     "search": "find 10 of 20,000 keys by prefix",
     "gateway-get": "`GET` through the gateway",
@@ -74,19 +73,14 @@ CALLS: Final = {
     "gateway-get-100-miss": "gateway: pipeline of 100 `GET`s, one missing",
     "gateway-hget-10": "gateway: pipeline of 10 `HGET`s",
 }
-CALLERS: Final = {"one": "1 caller", "threads": "4 threads", "tasks": "100 tasks", "beside": "beside another client"}
-HEADLINE_CALLS: Final = ("get", "put", "mput-1000", "two-shards", "gateway-set")
+KINDS: Final = {"one": "1 thread", "threads": "4 threads", "tasks": "100 tasks"}
+CALLERS: Final = KINDS | {"beside": "beside another client"}
 FAULTS: Final = {
     "SIGKILL of a primary": "crash (SIGKILL)",
     "SIGSTOP of a primary": "no response (SIGSTOP)",
     "partition of a primary": "network partition",
 }
-DEPLOYMENTS: Final = {
-    "process": "durability `process`",
-    "memory": "no WAL",
-    "secret": "a [secret](operating/security.md)",
-    "one node": "one node with one replica",
-}
+DEPLOYMENTS: Final = {"process": "durability `process`", "memory": "no WAL", "one node": "one node with one replica"}
 CACHE_MIXES: Final = {
     "reads": "only reads",
     "other-keys": "5 % writes, to other keys",
@@ -187,37 +181,112 @@ def environment() -> str:
     return bullets(items)
 
 
-def call_row(call: str, callers: Iterable[str]) -> list[str]:
+def peer_rates(is_slow: bool) -> dict[tuple[str, str], dict[str, list[float]]]:
+    """Return the rates of each side on one of the disks, by call and callers."""
+    return {(line["call"], line["callers"]): line["per_s"] for line in lines_of("peers", slow_sync=is_slow)}
+
+
+def joined(words: Sequence[str]) -> str:
+    """Return words as in "a, b and c"."""
+    *first, last = words
+    return f"{', '.join(first)} and {last}" if first else last
+
+
+def peer_table(is_slow: bool) -> str:
+    """Return the rate of one thread, and the ratios to both peers for each kind of callers."""
+    per_s = peer_rates(is_slow)
+    columns = [(peer, kind) for peer in PEERS for kind in KINDS]
+    head = ["call", "zkv per second, 1 thread", *(f"/ {peer}, {KINDS[kind]}" for peer, kind in columns)]
+    rows = []
+    for call, name in COMPARED.items():
+        ratios = [relative(per_s[call, kind], "zkv", peer) for peer, kind in columns]
+        rows.append([name, number(median(per_s[call, "one"]["zkv"])), *ratios])
+    return table(head, rows)
+
+
+def where_faster(peer: str, is_slow: bool) -> str:
+    """Return a sentence that names each case in which the table shows a ratio below 1."""
+    per_s = peer_rates(is_slow)
+    cases: defaultdict[str, list[str]] = defaultdict(list)
+    for call, name in COMPARED.items():
+        measured = [kind for kind in KINDS if peer in per_s[call, kind]]
+        if kinds := [KINDS[kind] for kind in measured if relative(per_s[call, kind], "zkv", peer).startswith("0.")]:
+            cases["any number of callers" if len(kinds) == len(KINDS) else joined(kinds)].append(name)
+    if not cases:
+        return f"{peer} is faster in none of these cases."
+    parts = [f"at {joined(names)} with {callers}" for callers, names in cases.items()]
+    return f"{peer} is faster {'; '.join(parts)}."
+
+
+def peers() -> str:
+    blocks = []
+    for is_slow, disk in DISKS.items():
+        verdict = " ".join(where_faster(peer, is_slow) for peer in reversed(PEERS))
+        blocks += [f"{disk}:", peer_table(is_slow), paragraph(verdict)]
+    return "\n\n".join(blocks)
+
+
+def syncs() -> str:
+    real_ms, imitated_ms = (number(lines_of("peers", slow_sync=is_slow)[-1]["sync_ms"]) for is_slow in DISKS)
+    return paragraph(
+        f"Before the run, a sync after a small append took {real_ms} ms on this disk, and {imitated_ms} ms in the "
+        "imitation, which stands for a cloud's disk. There, a seccomp filter replaces each sync of all three stores "
+        "with a wait. The run fails if any store lets one caller write faster than those waits allow."
+    )
+
+
+def cost_table(side: str) -> str:
+    """Return the rates of a cluster that differs in one respect, divided by those of the compared cluster."""
+    columns = [(is_slow, kind) for is_slow in DISKS for kind in KINDS]
+    per_s = {is_slow: peer_rates(is_slow) for is_slow in DISKS}
+    head = ["call", *(f"slow sync, {KINDS[kind]}" if is_slow else KINDS[kind] for is_slow, kind in columns)]
+    rows = [
+        [name, *(relative(per_s[is_slow][call, kind], side, "zkv") for is_slow, kind in columns)]
+        for call, name in COMPARED.items()
+    ]
+    return table(head, rows)
+
+
+def cost_summary(side: str) -> str:
+    """Return three figures from the first column of a `cost_table`."""
+    per_s = peer_rates(is_slow=False)
+    get, put, transfer = (relative(per_s[call, "one"], side, "zkv") for call in ("get", "put", "transfer"))
+    return f"{get} for `get`, {put} for `put` and {transfer} for a transfer"
+
+
+def secret() -> str:
+    return cost_table("secret")
+
+
+def layouts() -> str:
+    return cost_table("1,024 shards")
+
+
+def call_row(call: str) -> list[str]:
     """Return the name of a call, the rates of one caller, and the ratio to Redis for each kind of callers."""
     per_s = {line["callers"]: line["per_s"] for line in lines_of("calls", call=call, secret=False)}
     rates = (number(median(per_s["one"][side])) for side in ("zkv", "Redis"))
-    return [CALLS[call], *rates, *(relative(per_s.get(kind, {}), "zkv", "Redis") for kind in callers)]
+    return [CALLS[call], *rates, *(relative(per_s.get(kind, {}), "zkv", "Redis") for kind in CALLERS)]
 
 
 def calls() -> str:
     head = ["call", "zkv, per second", "Redis, per second", *CALLERS.values()]
-    return table(head, (call_row(call, CALLERS) for call in CALLS))
+    return table(head, map(call_row, CALLS))
+
+
+def calls_verdict() -> str:
+    ratios = [relative(line["per_s"], "zkv", "Redis") for line in lines_of("calls", callers="one", secret=False)]
+    below_one = sum(text.startswith("0.") for text in ratios)
+    return f"With one thread, Redis is faster at {below_one} of these {len(ratios)} calls."
 
 
 def floor() -> str:
     stores = ("zkv", "bare, ZeroMQ", "bare, TCP")
     rows = [
-        [CALLS[line["call"]], line["threads"], *(relative(line["per_s"], store, "Redis") for store in stores)]
+        [COMPARED[line["call"]], line["threads"], *(relative(line["per_s"], store, "Redis") for store in stores)]
         for line in recorded("floor")
     ]
     return table(["call", "threads", "zkv", "bare store on ZeroMQ", "bare store on TCP"], rows)
-
-
-def layouts() -> str:
-    per_s = {(line["call"], line["callers"]): line["per_s"] for line in lines_of("calls", secret=False)}
-    names = CALLS | {"two-shards": "transaction on two accounts"}
-    rows = [
-        [names[call], shards, *(relative(per_s[call, callers], side, "Redis") for callers in CALLERS)]
-        for call in CALLS
-        if "one shard" in per_s[call, "one"]
-        for shards, side in (("1,024", "zkv"), ("1", "one shard"))
-    ]
-    return table(["call", "shards", *CALLERS.values()], rows)
 
 
 def resharding() -> str:
@@ -231,14 +300,11 @@ def resharding() -> str:
 
 
 def deployments() -> str:
-    per_s = recorded("deployments")[-1]["per_s"]
-    rows = [[name, *(relative(per_s[call], side, "reference") for call in per_s)] for side, name in DEPLOYMENTS.items()]
-    put, transaction = (relative(per_s[call], "reference", "etcd") for call in ("put", "two-shards"))
-    return f"{table(['change', *(CALLS[call] for call in per_s)], rows)}\n\n" + paragraph(
-        f"Without any change, zkv reaches {put} times the rate of three etcd members for puts, and {transaction} "
-        "times for these transactions. etcd acknowledges a write when two members have synced it to disk, and zkv when "
-        "all three replicas have."
-    )
+    per_s = peer_rates(is_slow=False)
+    rows = [
+        [name, *(relative(per_s[call, "one"], side, "zkv") for call in COMPARED)] for side, name in DEPLOYMENTS.items()
+    ]
+    return table(["change", *COMPARED.values()], rows)
 
 
 def cached_lines(part: str, **where: object) -> list[Line]:
@@ -518,7 +584,11 @@ def scale() -> str:
 def page() -> str:
     """Return the text of docs/benchmarks.md."""
     parts = (
+        peers,
+        syncs,
+        secret,
         calls,
+        calls_verdict,
         floor,
         layouts,
         resharding,
@@ -553,18 +623,22 @@ def headline() -> str:
         return f"[{text}](docs/benchmarks.md#{section})"
 
     caption = (
-        f"In these {link('everyday calls', 'everyday-calls')}, both stores sync each write to disk and wait for three "
-        "copies. Redis has `appendfsync always`, and is called through redis-py. Neither store encrypts. "
-        "The rates are those of one caller. The last two columns divide the rate of "
-        "zkv by that of Redis, so zkv is faster where the figure is above 1. With many asyncio tasks, zkv's client "
-        "sends small calls together, which helps `get` and `put` most."
+        f"In this {link('comparison', 'beside-etcd-and-redis')}, zkv, etcd and Redis each keep three copies, and sync "
+        "a write to disk before they acknowledge it. Redis has `appendfsync always`, and waits for its replicas. zkv "
+        "has three nodes and one shard, and no store encrypts. The ratios divide the rate of zkv by that of the other "
+        "store, so zkv is faster where they are above 1."
     )
-    head = ["call", "zkv, per second", "Redis, per second", *(f"zkv / Redis, {CALLERS[k]}" for k in ("one", "tasks"))]
-    rates = table(head, (call_row(call, ("one", "tasks")) for call in HEADLINE_CALLS))
     cached, _, _, redis_cached = CACHE_SIDES
     reads, mixed = (cached_lines("rates", callers=1, mix=mix)[-1]["per_s"] for mix in ("reads", "reads-95"))
     crash, stop = (number(lines_of("failover", part="trials", fault=fault)[-1]["p50_ms"]) for fault in list(FAULTS)[:2])
     items = (
+        f"By default, a cluster has a {link('secret', 'the-secret')}, and encrypts its connections. On this disk, that "
+        f"multiplies the rate of one thread by {cost_summary('secret')}.",
+        "A cluster with more nodes than replicas, or on several machines, has 1,024 "
+        f"{link('shards', 'one-shard-or-many')} by default. On three nodes, that multiplies the same rates by "
+        f"{cost_summary('1,024 shards')}.",
+        f"Further {link('everyday calls', 'everyday-calls')} include collections, and Redis commands through zkv's "
+        f"gateway. {calls_verdict()}",
         f"With {link('cached reads', 'cached-reads')}, a client answers from its own memory, and its reads are still "
         f"linearizable. One caller then reads {number(median(reads[cached]))} keys per second, which is "
         f"{relative(reads, cached, redis_cached)} times as many as with redis-py's own cache. This suits only keys "
@@ -573,7 +647,7 @@ def headline() -> str:
         f"If a node stops responding, the {link('failover', 'failover')} typically pauses the writes to its keys for "
         f"{stop} ms. If a node crashes under `zkv start`, which notices that at once, they pause for {crash} ms.",
     )
-    return f"\n{paragraph(caption)}\n\n{rates}\n\n{bullets(items)}\n"
+    return f"\n{paragraph(caption)}\n\n{peers()}\n\n{bullets(items)}\n"
 
 
 def main() -> None:

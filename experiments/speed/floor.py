@@ -1,9 +1,9 @@
 """Measure `get` and `put` of zkv in turn with Redis, and with a bare store that shows the limit of zkv's design.
 
 The bare store (everyday/bare_store.py) replicates and logs each write as zkv does, in Python, and does nothing else. It
-runs on plain TCP and on ZeroMQ. All stores have three servers and three copies of each key. No store waits for a sync,
-so zkv has the durability `process`, and Redis `appendfsync everysec`. Threads share one client of zkv, and have their
-own connections to the other stores.
+runs on plain TCP and on ZeroMQ. All stores have three servers and three copies of each key, and zkv has 1,024 shards.
+No store waits for a sync, so zkv has the durability `process`, and Redis `appendfsync everysec`. Threads share one
+client of zkv, and have their own connections to the other stores.
 
 The exit status is 1 if a store returns a wrong value.
 
@@ -27,10 +27,10 @@ from experiments.shared import redis_servers
 from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from experiments.shared.turns import interleave
-from experiments.speed.calls import THREADS, Stores
+from experiments.speed.calls import Stores
 from experiments.speed.everyday.bare_store import TCP, ZEROMQ, BareClient, Transport, start_store
-from experiments.speed.everyday.callers import in_threads
-from experiments.speed.everyday.workloads import ITEMS, WORKLOADS
+from experiments.speed.everyday.callers import THREADS, in_threads
+from experiments.speed.everyday.workloads import ITEMS, SHARDS, WORKLOADS
 
 NODES: Final = 3
 
@@ -53,7 +53,7 @@ def main(rounds: int) -> None:
     if missing := redis_servers.missing():
         raise click.ClickException(f"install {missing}")
     with ExitStack() as stack:
-        stores = Stores(stack, secret=False, durability="process")
+        stores = Stores(stack, secret=False, shards=SHARDS, durability="process")
         clients = {
             "zkv": stores.zkv.of_threads,
             "bare, ZeroMQ": start_filled(ZEROMQ, stack),

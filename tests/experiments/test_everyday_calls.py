@@ -8,18 +8,19 @@ import pytest
 from experiments import benchmarks_page
 from experiments.shared.turns import interleave
 from experiments.speed.everyday import bare_store, workloads
-from experiments.speed.everyday.workloads import ACCOUNTS, SHARDS, VALUE, WORKLOADS, finish, finish_async, key
+from experiments.speed.everyday.workloads import ACCOUNTS, SHARDS, VALUE, WORKLOADS, finish, finish_async
 from zkv import AsyncClient
 from zkv.core.shardmap import shard_of
 
 
 def test_benchmarks_page_shows_each_call():
-    assert benchmarks_page.CALLS.keys() == WORKLOADS.keys()
+    assert tuple(benchmarks_page.COMPARED) == workloads.COMPARED
+    assert benchmarks_page.CALLS.keys() == WORKLOADS.keys() - set(workloads.COMPARED)
 
 
-@pytest.mark.parametrize("same", [("put", "gateway-set"), ("get", "gateway-get"), ("one-shard", "two-shards")])
+@pytest.mark.parametrize("same", [("mget-5", "gateway-mget-5"), ("mget-5-mix", "gateway-mget-5-mix")])
 def test_benchmarks_page_has_one_figure_for_the_same_call_of_redis(same):
-    (_, _, first), (_, _, second) = (benchmarks_page.call_row(call, ()) for call in same)
+    (_, _, first), (_, _, second) = (benchmarks_page.call_row(call)[:3] for call in same)
     assert first == second
 
 
@@ -45,7 +46,7 @@ def test_calls_take_effect_with_a_blocking_and_an_asyncio_client(local_cluster):
         workloads.fill(kv)
         for results in ({name: finish(its.zkv(kv, 0)) for name, its in native.items()}, asyncio.run(call_all())):
             assert [results["get"], results["hash-get"], *results["mget-1000"]] == [VALUE] * 1002
-        assert kv.mget([*ACCOUNTS[0], (key(0), 1), (key(0), 2), "total", "visits:0"]) == [-2, 2, -2, 2, 2, 2]
+        assert kv.mget([*ACCOUNTS[0], "total", "visits:0"]) == [-2, 2, 2, 2]
         assert not any(kv.queue("jobs").counts().values())
 
 

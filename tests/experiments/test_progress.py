@@ -26,9 +26,11 @@ UNANNOUNCED = {
     "failures/forwarder.py": "is started by experiments",
     "memory/timed_node.py": "is started by experiments",
     "memory/watched_node.py": "is started by experiments",
+    "shared/slow_sync.py": "is started by an experiment",
     "shared/ticker.py": "is started by experiments",
     "soak/endurance_application.py": "is started by an experiment",
     "speed/release_worker.py": "is started by an experiment",
+    "speed/surveyed/redis_bulk.py": "is started by an experiment",
 }
 FILES = {path.relative_to(ROOT / "experiments").as_posix(): path for path in (ROOT / "experiments").rglob("*.py")}
 SCRIPTS = sorted(

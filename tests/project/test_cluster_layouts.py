@@ -7,8 +7,6 @@ from zkv.launcher.files.resume import Options
 from zkv.launcher.files.spec_builder import build_spec
 
 ROOT = Path(__file__).resolve().parents[2]
-COMPARE_LAYOUTS = ROOT / "experiments/speed"
-"""These experiments also measure the clusters that users get by default."""
 
 
 def is_explicit(call, constants):
@@ -37,7 +35,7 @@ def implicit_clusters(file):
 
 
 def test_small_cluster_of_an_experiment_names_its_shards():
-    files = [file for file in sorted(ROOT.glob("experiments/**/*.py")) if not file.is_relative_to(COMPARE_LAYOUTS)]
+    files = sorted(ROOT.glob("experiments/**/*.py"))
     assert files
     assert not [place for file in files for place in implicit_clusters(file)]
 

@@ -12,18 +12,13 @@ from typing import Any, Final
 
 import redis
 
-from experiments.speed.everyday.workloads import SHARDS, key
+from experiments.speed.everyday.workloads import key
 from tests.support.processes import answer, running
 from zkv import Client
-from zkv.client.recipes.lock_record import LOCK_PREFIX
-from zkv.core.shardmap import shard_of
 
 INTERVAL_S: Final = 0.1
 SETTLE_S: Final = 1.0
-LOCK: Final = next(
-    name for name in map("leader{}".format, count()) if shard_of(LOCK_PREFIX + name, SHARDS) == shard_of(key(0), SHARDS)
-)
-"""The lock shares its shard with a key of the batches, so that the result does not depend on the luck of a hash."""
+LOCK: Final = "leader"
 LOCK_S: Final = 3600
 
 

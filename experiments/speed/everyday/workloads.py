@@ -1,4 +1,4 @@
-"""The data of the everyday calls, and each call for zkv and for Redis.
+"""The data of the everyday calls, and each call for zkv and for Redis. Some are defined for etcd too.
 
 A call receives a client and its own number, and works with both blocking and asyncio clients. If it has several steps,
 it is a generator: it yields what each method of the client returns, and is sent the result.
@@ -13,7 +13,6 @@ from types import GeneratorType
 from typing import Any, Final, NamedTuple
 
 from zkv import AsyncClient, Client
-from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
 
 VALUE: Final = b"x" * 100
@@ -27,7 +26,8 @@ OTHER_KEYS: Final = 16_000
 HASHES: Final = [f"user:{number}" for number in range(10)]
 ENTRIES: Final = 100
 CALLS_PER_WRITE: Final = 20
-SHARDS: Final = ClusterSettings().shards
+SHARDS: Final = 1024
+"""The shards of a cluster that has many."""
 TRANSFER: Final = "redis.call('DECR', KEYS[1]) return redis.call('INCR', KEYS[2])"
 
 Call = Callable[[Any, int], Any]
@@ -77,7 +77,11 @@ def several_keys(number: int, count: int, missing: int = 0) -> list[str]:
     return KEYS[first : first + count - missing] + [f"missing:{number}:{place}" for place in range(missing)]
 
 
+BATCHES: Final = [dict.fromkeys(several_keys(number, 100), VALUE) for number in range(SIZE // 100)]
+
+
 def _in_two_shards(number: int) -> tuple[str, str]:
+    """Return two accounts that are in different shards if the cluster has many."""
     source, target = f"source:{number}", f"target:{number}"
     while shard_of(source, SHARDS) == shard_of(target, SHARDS):
         target += "+"
@@ -104,6 +108,10 @@ def fill(kv: Client) -> None:
 
 def _put(kv: Any, number: int) -> Any:
     return kv.put(key(number), VALUE)
+
+
+def _mput_100(kv: Any, number: int) -> Any:
+    return kv.mput(BATCHES[number % len(BATCHES)])
 
 
 def transact(kv: Any, function: Callable[..., Steps], *arguments: Any) -> Any:
@@ -206,6 +214,10 @@ def _set(link: Any, number: int) -> Any:
     return _write(link, ("SET", key(number), VALUE))
 
 
+def _mset_100(link: Any, number: int) -> Any:
+    return _write(link, ("MSET", *chain.from_iterable(BATCHES[number % len(BATCHES)].items())))
+
+
 def _redis_transfer(link: Any, number: int) -> Any:
     return _write(link, ("EVAL", TRANSFER, 2, *ACCOUNTS[number % SIZE]))
 
@@ -259,6 +271,7 @@ WORKLOADS: Final = {
     "mget-5-miss": Workload(_mget_5_with_miss, _mget_5_with_miss),
     "mget-5-mix": Workload(partial(_mix, _put), _redis_mix),
     "mget-1000": Workload(lambda kv, _: kv.mget(KEYS), lambda link, _: link.mget(KEYS)),
+    "mput-100": Workload(_mput_100, _mset_100),
     "mput-1000": Workload(
         lambda kv, _: kv.mput(ITEMS), lambda link, _: _write(link, ("MSET", *chain.from_iterable(ITEMS.items())))
     ),
@@ -273,8 +286,7 @@ WORKLOADS: Final = {
     ),
     "job": Workload(_run_job, _run_redis_job),
     "group": Workload(_handle_entries, _handle_redis_entries, is_concurrent=False),
-    "one-shard": Workload(lambda kv, n: transact(kv, _transfer, (key(n), 1), (key(n), 2)), _redis_transfer),
-    "two-shards": Workload(lambda kv, n: transact(kv, _transfer, *ACCOUNTS[n % SIZE]), _redis_transfer),
+    "transfer": Workload(lambda kv, n: transact(kv, _transfer, *ACCOUNTS[n % SIZE]), _redis_transfer),
     "counter": Workload(
         lambda kv, n: transact(kv, _count, n),
         lambda link, n: _write(link, ("MULTI",), ("SET", key(n), VALUE), ("INCR", "total"), ("EXEC",)),
@@ -289,3 +301,11 @@ WORKLOADS: Final = {
     "gateway-hget-10": Workload(_hget_10, _hget_10, uses_gateway=True),
 }
 """The search comes first, before other calls have added keys."""
+COMPARED: Final = ("get", "put", "mput-100", "transfer", "job")
+"""The calls that peers.py measures. calls.py measures the others."""
+ETCD_CALLS: Final[dict[str, Call]] = {
+    "get": _get,
+    "put": _put,
+    "mput-100": _mput_100,
+    "transfer": lambda etcd, n: etcd.transfer(*ACCOUNTS[n % SIZE]),
+}

@@ -102,7 +102,7 @@ def requests_of(script: str, inputs: Inputs) -> list[Request]:
     for command in re.split("[;|]", script):
         words = command.split()
         if words[0] == "each":
-            requests += [_request(words[1:], one) for one in inputs.each]
+            requests += [_request(words[1:], repeated) for repeated in inputs.each]
         else:
             requests.append(_request(words, inputs))
     return requests

@@ -1,7 +1,7 @@
 """A case for each method of the Python clients, with the script that does the same work on Redis.
 
 A call works with both the blocking and the asyncio client. If it has several steps, it is a generator, as in
-everyday/workloads.py.
+experiments/speed/everyday/workloads.py.
 """
 
 from __future__ import annotations
@@ -185,8 +185,8 @@ def _in_transaction(case: Case) -> Case:
 def _in_pipeline(case: Case, *, atomic: bool = False) -> Case:
     def call(kv: Any, given: Inputs) -> Any:
         pipeline = kv.pipeline(atomic=atomic)
-        for one in given.each:
-            case.call(pipeline, one)
+        for inputs in given.each:
+            case.call(pipeline, inputs)
         return pipeline.execute()
 
     script = ";".join(f"each {command}" for command in case.script.split(";"))
