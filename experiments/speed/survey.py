@@ -154,7 +154,7 @@ def survey(stores: Stores, sizes: Sequence[int], only: str, seconds: float) -> I
 @click.option("--size", "sizes", type=click.IntRange(min=10), multiple=True, default=SIZES, help="May be repeated.")
 @click.option("--seconds", type=click.FloatRange(min=0), default=0.025, show_default=True, help="Time for each case.")
 @click.option("--shards", type=click.IntRange(min=1), default=1, show_default=True, help="The cluster's shards.")
-@announced(170)
+@announced(120)
 def main(only: str, sizes: Sequence[int], seconds: float, shards: int) -> None:
     if missing := redis_servers.missing():
         raise click.ClickException(f"install {missing}")
