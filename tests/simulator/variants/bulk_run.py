@@ -347,7 +347,7 @@ def _followers(run: BulkRun) -> None:
     reads = [wire.pack(("stream.read", after, None, BATCH_KEYS, False)) for after in ids]
     followers = [run.begin_wait(operations.AWAIT, ["big"], [(version, read)]) for read in reads]
     run.wait_for_interests(len(followers))
-    with lines_counted(WAITING_UNITS):
+    with lines_counted(WAITING_UNITS // 2):  # a page is read with few lines for each entry
         run.call(operations.COLLECTION, ["big"], [add])
         run.wait(lambda: all(call.done for call in followers), "answer the followers")
     for call, following in zip(followers, ids[1:], strict=False):
