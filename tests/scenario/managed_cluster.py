@@ -98,10 +98,11 @@ class ManagedCluster(UncheckedCluster):
         keys: list[str],
         values: list[Any] | None = None,
         timeout_ms: float = 5000.0,
+        **options: Any,
     ) -> Call:
         """Submit a call, and advance time until it completes."""
         now_ms = client.now_ms()
-        call = Call(op, keys, values, now_ms, now_ms + timeout_ms)
+        call = Call(op, keys, values, now_ms, now_ms + timeout_ms, **options)
         client.core.submit(call)
         client.wake_in(0.0)
         self.until(lambda: call.done, timeout_ms + 1000.0)

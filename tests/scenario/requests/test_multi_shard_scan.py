@@ -7,12 +7,15 @@ from typing import Any
 import pytest
 
 from tests.scenario.harness import S2, Ask, Bench, S, T
+from tests.scenario.managed_cluster import ManagedCluster
 from tests.scenario.requests.test_scanning import make_busy
 from zkv.core import operations
 from zkv.core.namespaces import prefix_of
+from zkv.core.node import pacing
 from zkv.core.node.serving.deferred import MAX_WAIT_MS
 from zkv.core.node.serving.handlers import multi_shard_scans
 from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Page
 from zkv.core.shardmap import shard_of
 
 OTHERS = [f"k{number}" for number in range(300)]
@@ -226,3 +229,17 @@ def test_busy_node_lists_a_small_shard_whole_unless_its_keys_will_be_deleted() -
     bench.delete("P", keys[:2])
     bench.advance(20)
     assert left(survey(bench, "P")) == BOTH
+
+
+@pytest.mark.parametrize(("matches", "is_whole"), [(1000, True), (multi_shard_scans.SMALL_SCAN_KEYS + 1, False)])
+def test_busy_node_returns_a_few_entries_of_its_sole_shard_in_one_reply(matches, is_whole) -> None:
+    managed = ManagedCluster(nodes=1, replicas=1, shards=1, scatter_width=0)
+    managed.form()
+    client = managed.client()
+    managed.put(client, {f"other{number}": 1 for number in range(5000)})
+    managed.put(client, {f"k{number}": 1 for number in range(matches)})
+    for _ in range(pacing.FULL_LOAD_REQUESTS):
+        managed.ask(client, operations.GET, ["k0"], None)
+    call = managed.ask(client, operations.SURVEY, ["k"], [wire.pack_u16([0])], operands=[wire.SCAN_ENTRIES], shards=[0])
+    page = Page(*call.columns()[1][0])
+    assert (len(page.keys or ()), page.next is None) == (matches * is_whole, is_whole)
