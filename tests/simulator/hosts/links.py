@@ -59,7 +59,9 @@ class SimLinks:
         self.broken = endpoint.broken
         self.close = endpoint.kill
         self.direct = SimpleNamespace(changes={}, by_fd={}, leave_to_parent=self._ignore)
-        self.poller = SimpleNamespace(poll=lambda _: endpoint.inbox or self.broken, zmq_sockets=(), is_inherited=False)
+        self.poller = SimpleNamespace(
+            poll=lambda _: endpoint.inbox or self.broken, has_unchecked=True, zmq_sockets=(), is_inherited=False
+        )
 
     def _ignore(self, *_: object, **__: object) -> tuple[()]:
         return ()

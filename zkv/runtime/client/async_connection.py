@@ -315,14 +315,17 @@ class AsyncConnection(BaseConnection):
         answered.clear()
 
     def _run_steps(self, frames: list[tuple[Address, bytes]]) -> None:
-        poll = self.links.poller.poll
+        poller = self.links.poller
         drain = self.links.drain
         core = self.core
         if self.gathering:
             core.gatherer.submit_gathered()
         first = True
         for _ in range(MAX_STEPS):
-            events = poll(0)
+            # A poll collects replies for one step, and checks used sockets. The event loop reports all other events.
+            has_no_input = first and not frames
+            must_poll = has_no_input or len(core.calls) > 1 or poller.has_unchecked
+            events = poller.poll(0) if must_poll else []
             if not events and not first and not self.links.direct.changes:
                 break
             first = False

@@ -76,6 +76,11 @@ class Poller:
         """The registered ZeroMQ sockets."""
         return list(self._interest)
 
+    @property
+    def has_unchecked(self) -> bool:
+        """Whether a ZeroMQ socket was used since its last check, so that its descriptor may not signal a frame."""
+        return bool(self._to_check)
+
     def register(self, waited: Any, events: int = READABLE, *, paired: bool = False) -> None:
         """Start polling a ZeroMQ socket, a descriptor, or an object that has a descriptor.
 
