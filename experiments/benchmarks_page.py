@@ -66,6 +66,7 @@ CALLS: Final = {
     "search": "find 10 of 20,000 keys by prefix",
     "gateway-get": "`GET` through the gateway",
     "gateway-set": "`SET` through the gateway",
+    "gateway-set-100": "gateway: pipeline of 100 `SET`s",
     "gateway-mget-5": "gateway: `MGET` of 5 keys",
     "gateway-mget-5-miss": "gateway: `MGET` of 5 keys, one missing",
     "gateway-mget-5-mix": "gateway: `MGET` of 5 keys, with 5 % writes to them",

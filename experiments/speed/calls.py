@@ -54,7 +54,7 @@ CALLERS: Final = (*KINDS, "beside")
 KEY: Final = ("call", "callers", "secret")
 APPENDFSYNC: Final = {"disk": "always", "process": "everysec"}
 """For each durability, the setting with which Redis syncs as often."""
-TARGETS: Final = {"mget-5": 0.55, "gateway-mget-5": 0.15}
+TARGETS: Final = {"mget-5": 0.55, "gateway-mget-5": 0.15, "gateway-set-100": 0.4}
 
 Rates = dict[str, list[float]]
 """The calls per second in each turn, by side."""

@@ -226,6 +226,18 @@ def _gateway_set(link: Any, number: int) -> Any:
     return link.set(key(number), VALUE)
 
 
+def _gateway_set_100(link: Any, number: int) -> Any:
+    pipeline = link.pipeline(transaction=False)
+    pipeline.response_callbacks = {}  # as in `_write`
+    for name, value in BATCHES[number % len(BATCHES)].items():
+        pipeline.execute_command("SET", name, value)
+    return pipeline.execute()
+
+
+def _set_100(link: Any, number: int) -> Any:
+    return _write(link, *(("SET", name, value) for name, value in BATCHES[number % len(BATCHES)].items()))
+
+
 # --- reads of several keys, which check their results -----------------------------------------------------------------
 
 
@@ -293,6 +305,7 @@ WORKLOADS: Final = {
     ),
     "gateway-get": Workload(_get, _get, uses_gateway=True),
     "gateway-set": Workload(_gateway_set, _set, uses_gateway=True),
+    "gateway-set-100": Workload(_gateway_set_100, _set_100, uses_gateway=True),
     "gateway-mget-5": Workload(_mget_5, _mget_5, uses_gateway=True),
     "gateway-mget-5-miss": Workload(_mget_5_with_miss, _mget_5_with_miss, uses_gateway=True),
     "gateway-mget-5-mix": Workload(partial(_mix, _gateway_set), _redis_mix, uses_gateway=True),
