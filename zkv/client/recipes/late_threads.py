@@ -1,6 +1,7 @@
 """Start a thread only if it is still wanted after a moment. Most jobs end sooner, and a thread costs as much as a call.
 
-One thread of the process starts the others. It ends when it finds nothing to start.
+One thread of the process starts the others, and calls the last function itself. A lone job therefore needs no further
+thread, even if its body has used up those that the process may have.
 """
 
 from __future__ import annotations
@@ -43,13 +44,17 @@ class LateThreads:
             if self._process != this_process():  # a greenlet survives a fork
                 return
             with self._mutex:
-                if not self._waiting:
-                    self._starter = None
-                    return
-                for function in self._waiting.copy():
+                for function in list(self._waiting)[1:]:
                     with suppress(RuntimeError):  # the process has too many threads now, so try again later
                         start_thread(function)
                         self.discard(function)
+                remaining = list(self._waiting)
+                if len(remaining) <= 1:
+                    self._waiting.clear()
+                    self._starter = None
+                    break
+        for function in remaining:
+            function()
 
 
 def start_thread(function: Callable[[], None]) -> threading.Thread:

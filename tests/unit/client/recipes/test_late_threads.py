@@ -59,6 +59,20 @@ def test_start_is_repeated_if_the_process_has_too_many_threads(threads, monkeypa
         return start_thread(function)
 
     with threads._mutex:
+        threads.add(lambda: None)
         threads.add(called.set)
         monkeypatch.setattr(late_threads, "start_thread", refuse_at_first)
+    assert called.wait(PATIENCE_S)
+    assert not refusals
+
+
+def test_lone_function_is_called_although_no_further_thread_can_start(threads, monkeypatch):
+    called = threading.Event()
+
+    def refuse(function):
+        raise RuntimeError("can't start new thread")
+
+    with threads._mutex:
+        threads.add(called.set)
+        monkeypatch.setattr(late_threads, "start_thread", refuse)
     assert called.wait(PATIENCE_S)
