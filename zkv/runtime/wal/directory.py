@@ -111,12 +111,21 @@ class WalDirectory:
             raise FileNotFoundError(errno.ENOENT, f"{segment_name(number)} was deleted")
 
     def check_sizes(self, needed: list[tuple[int, int]], first: int, watchdog: DiskWatchdog) -> None:
-        """Raise OSError if a segment from number `first` on is missing, or shorter than its (number, bytes) says."""
+        """Raise OSError if a segment from number `first` on is missing, or differs from its (number, bytes).
+
+        The first of `needed` is the active segment, which may be longer.
+        """
+        active, _ = needed[0]
         for number, size in needed:
+            if number < first:
+                continue
             name = segment_name(number)
             with watchdog.checks:  # one by one, because in a busy node each call waits for the interpreter's lock
-                if number >= first and os.stat(f"{self.path}/{name}").st_size < size:
-                    raise OSError(errno.EIO, f"{name} was truncated")
+                found = os.stat(f"{self.path}/{name}").st_size
+            if found < size:
+                raise OSError(errno.EIO, f"{name} was truncated")
+            if found > size and number != active:  # for example by an older copy that still has its zeros
+                raise OSError(errno.EIO, f"{name} was overwritten")
 
     def remove_wal(self) -> None:
         """Delete the segments, and the files that describe them."""

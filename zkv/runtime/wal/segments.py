@@ -414,10 +414,12 @@ class WalReader:
             begin = stream.seek(max(end, PREDECESSOR.size))
             rest = stream.read()
         written = len(rest.rstrip(b"\0"))
-        if not written:  # the next record had not replaced the zeros when they were copied, or the power failed
+        if not written and len(rest) <= ZERO_TAIL_BYTES:  # the file was once like this, even if the extent is newer
             return True
         if (number, end) < self.extent.end <= (number, size):  # the invalid bytes had been synced
             return False
+        if not written:  # a power failure can leave zeros
+            return True
         if len(rest) < RECORD_HEADER.size:  # the record's header is unfinished
             return True
         # A write over zeros can stop only at the end of a sector. Zeros before that may be a part of the record.

@@ -302,7 +302,7 @@ class WalWriter:
         self._zeros.remove(self.segments.active_bytes)
         file = self.directory.file(self.segments.active + 1)
         start = PREDECESSOR.pack(self.segments.active, self.segments.active_bytes) + self._checkpoint() + framed(header)
-        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC
+        flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC
         fd = self._with_reserves(partial(os.open, file, flags, 0o600), len(start), both=True)
         try:
             self._write_to(fd, start, both_reserves=True)
@@ -349,6 +349,8 @@ class WalWriter:
             self._zeros.remove(begin)
             os.ftruncate(fd, begin)
             raise
+        if end < self._zeros.end:
+            self._zeros.records += record
         self.segments.active_bytes = end
         self._unmeasured_bytes += len(record)
 

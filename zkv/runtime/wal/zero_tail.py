@@ -4,7 +4,8 @@ A sync after an ordinary append must store the file's new size and blocks beside
 that are on disk already, it stores only the data. A reader stops at the zeros, as at those that a power failure leaves.
 
 Invariant: the file grows only by appends, and the zeros are removed before the segment is finished or closed. A file
-that another program has truncated therefore stays too short, although the records are written at fixed offsets.
+that another program has truncated therefore stays too short, although the records are written at fixed offsets. An
+older copy that is written over the file may have the same size, so the records that replaced zeros are read back too.
 """
 
 from __future__ import annotations
@@ -29,9 +30,12 @@ class ZeroTail:
     def __init__(self) -> None:
         self.end = 0
         """The size of the file with the zeros, or 0 if it has none."""
+        self.records = bytearray()
+        """What has replaced the zeros so far. The writer adds each record after it has written it."""
+        self._begin = 0
         self._fd = -1
         self._lock = threading.Lock()
-        """Keeps `check` from comparing `end` with a file whose zeros are being removed."""
+        """Keeps `check` from inspecting a file whose zeros are being added or removed."""
 
     def add(self, fd: int, records_end: int) -> None:
         """Append zeros to a file that has none if there is room, and make the next writes replace them."""
@@ -39,8 +43,11 @@ class ZeroTail:
         with suppress(OSError):  # the record's own write reports the error, or makes room
             written = os.write(fd, _ZEROS)
         if written:
-            self._fd = fd
-            self.end = records_end + written
+            with self._lock:
+                self._fd = fd
+                self._begin = records_end
+                self.records = bytearray()
+                self.end = records_end + written
             fcntl.fcntl(fd, fcntl.F_SETFL, 0)
             os.lseek(fd, records_end, os.SEEK_SET)
 
@@ -60,7 +67,12 @@ class ZeroTail:
             self.end = 0
 
     def check(self) -> None:
-        """Raise OSError if another program has truncated the file."""
+        """Raise OSError if another program has truncated the file, or overwritten the recent records."""
         with self._lock:
-            if self.end and os.fstat(self._fd).st_size < self.end:
+            if not self.end:
+                return
+            if os.fstat(self._fd).st_size < self.end:
                 raise OSError(errno.EIO, "its last segment was truncated")
+            records = bytes(self.records)
+            if os.pread(self._fd, len(records), self._begin) != records:
+                raise OSError(errno.EIO, "its last segment was overwritten")

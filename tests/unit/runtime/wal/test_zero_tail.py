@@ -94,6 +94,25 @@ def test_synced_record_that_became_zeros_is_damage(wal):
         bodies(crashed)
 
 
+def test_copy_with_more_zeros_than_a_node_writes_is_damaged(wal):
+    begin = wal.segments.active_bytes
+    append(wal, *[b"x" * SMALL_BYTES] * 9)
+    wal.check()
+    copy = snapshot(wal)
+    overwrite(copy / active(wal).name, begin, bytes(wal.segments.active_bytes - begin))
+    with pytest.raises(WalDamaged):
+        bodies(copy, is_original=False)
+
+
+def test_copy_of_a_running_node_is_readable_although_its_extent_is_newer(wal):
+    append(wal, b"first")
+    copy = snapshot(wal)
+    append(wal, b"second")
+    wal.check()
+    shutil.copy(wal.path / "extent", copy)
+    assert bodies(copy, is_original=False) == [b"header", b"first"]
+
+
 @pytest.mark.parametrize("last", [b"plain", ENDS_WITH_ZEROS])
 def test_copy_with_a_corrupt_last_record_is_damaged(wal, last):
     append(wal, b"first", last)
@@ -141,6 +160,29 @@ def test_truncation_is_noticed_although_appends_go_on(wal, further_bytes):
         wal.append(b"x" * 100)
     wal.check()
     assert "truncated" in wal.failure
+
+
+@pytest.mark.parametrize("further_bytes", [0, 100, 2 * ZERO_TAIL_BYTES])
+def test_older_copy_over_the_active_segment_is_noticed(wal, further_bytes):
+    append(wal, b"first")
+    older = active(wal).read_bytes()
+    append(wal, b"acknowledged")
+    active(wal).write_bytes(older)
+    for _ in range(further_bytes // 100):
+        wal.append(b"x" * 100)
+    wal.check()
+    assert "overwritten" in wal.failure
+
+
+def test_older_copy_over_a_finished_segment_is_noticed(wal):
+    append(wal, b"first")
+    file = active(wal)
+    older = file.read_bytes()
+    append(wal, b"acknowledged")
+    wal.roll(b"header")
+    file.write_bytes(older)
+    wal.check()
+    assert "overwritten" in wal.failure
 
 
 @pytest.mark.parametrize("settled_ns", [0, directory.TIMESTAMP_NS], ids=["settled", "recent"])
