@@ -235,6 +235,19 @@ def test_rule_70_node_with_the_last_logged_copy_is_not_excused():
     assert cluster.restart("server1", "server2", adopts=True) == NEW | {KEYS[0]: None}
 
 
+def test_rule_70_dead_replica_with_the_last_wal_is_not_removed_in_favour_of_a_silent_one():
+    cluster, _ = with_excused_node()
+    excused = cluster.nodes["server1"].boot
+    cluster.supervised = False
+    cluster.crash_node("server1")
+    cluster.crash_node("server2")
+    assert cluster.until(lambda: excused not in cluster.manager.core.state.liveness.fresh)
+    cluster.start_node("server2")  # this proves the death of its predecessor, while server1 is only suspected
+    cluster.advance(10_000.0)
+    assert cluster.served()
+    assert cluster.get(cluster.writer, KEYS) == NEW | {KEYS[0]: None}
+
+
 def test_rule_70_forced_drain_keeps_the_last_replica_that_logs():
     cluster, volume = with_excused_node()
     cluster.send_admin("drain", name="server2", force=True)

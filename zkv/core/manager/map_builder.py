@@ -156,6 +156,7 @@ class MapBuilder:
             reports.backfilled,
             last_choice=roster.excluded.union(draining, state.disks.ranks, roster.stopping),
             exhausted=reports.exhausted,
+            without_wal=state.disks.without_wal(),
         )
         reports.exhausted.clear()
         self._postponed = changes.postponed

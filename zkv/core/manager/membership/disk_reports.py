@@ -47,6 +47,10 @@ class DiskRanks(NamedTuple):
         """Return False if some disk has a problem, and none of these members has a working WAL."""
         return any(self.ranks.get(boot) != _CANNOT_LOG for boot in boots)
 
+    def without_wal(self) -> set[int]:
+        """Return the members that have no working WAL, if some disk has a problem."""
+        return {boot for boot, rank in self.ranks.items() if rank == _CANNOT_LOG}
+
 
 HEALTHY: Final = DiskRanks({}, frozenset())
 
