@@ -45,7 +45,6 @@ with its data.
 Common options:
   --nodes N            Number of storage nodes.  [default: 3]
   --rep K              Replicas of each key, at most N.  [default: 3]
-  --shards S           Number of shards.  [default: 1, or 1024 if N exceeds K]
   --detach             Run in the background, until `zkv stop`.
   --fresh              Delete the stored data and start empty.
   --port PORT          The manager's port; 0 picks a free one.  [default: 5550]
