@@ -284,7 +284,7 @@ def test_worker_can_start_and_fail_on_a_full_node():
                     events.add(bytes(size))
         with pytest.raises(OutOfMemory):
             events.group("new")
-        group = events.group("g")
+        group = events.group("g", backoff_s=0)
         with pytest.raises(KeyError), group.take():
             raise KeyError("x" * 1000)
         assert group.take().tries == 2
