@@ -69,7 +69,7 @@ def rule_30_cleared_copy_counts(patch: Patch) -> None:
 @mutation
 def rule_30_stale_settings_kept(patch: Patch) -> None:
     """A restored manager gives the nodes the settings of its backup."""
-    patch.set(map_adoption, "with_live_settings", lambda settings, join: settings)
+    patch.set(map_adoption, "with_live_settings", lambda settings, join, map: settings)
 
 
 @disk_mutation

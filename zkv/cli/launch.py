@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import sys
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -121,8 +122,8 @@ def status(json_: bool, run_dir: Path | None) -> None:
 New nodes are named with the next free numbers. They join the cluster and receive their share of the shards while it
 keeps serving; with --shard-map, they receive the shards that the file assigns. `zkv admin drain` removes a node.
 
-If the cluster has one shard, a new node receives data only in place of a node that fails or is drained. To spread the
-keys over more nodes, stop the cluster and start it with --shards 1024.
+If the cluster has one shard, only as many nodes hold data as there are replicas. `zkv admin set --replicas K` raises
+that number. To spread the keys over more nodes, stop the cluster and start it with --shards 1024.
 
 Examples:
 
@@ -219,8 +220,6 @@ def _print_nodes(nodes: list[dict[str, Any]]) -> None:
 
 def _wait_for_rebalance(run_dir: Path | None, names: list[str], *, quiet: bool) -> dict[str, Any]:
     """Show how the nodes `names` receive their share of the shards, and return the status once nothing moves."""
-    from contextlib import nullcontext
-
     from zkv.cli.common.live import progress
     from zkv.runtime.client.admin_link import AdminLink
     from zkv.runtime.client.admin_waits import poll_until_settled
@@ -365,9 +364,10 @@ def kill(names: tuple[str, ...], signal_name: str, after_s: float, yes: bool, ru
     """
     signal_name = signal_name.upper()
     directory = resolve_run_dir(run_dir)
-    copies = directory.read().get("replicas")
     nodes = {name for name in names if not name.startswith(MANAGER)}
-    if signal_name == "KILL" and copies and len(nodes) >= copies:
+    may_ask = signal_name == "KILL" and bool(nodes) and not yes and sys.stdin.isatty()
+    copies = _current_replicas(run_dir) if may_ask else None
+    if copies and len(nodes) >= copies:
         lost = f"It has {counted(copies, 'replica')} of each key, so keys may be lost."
         confirm_or_exit(f"Kill {counted(len(nodes), 'node')} of the cluster in {directory}? {lost}", yes=yes)
     try:
@@ -381,6 +381,19 @@ def kill(names: tuple[str, ...], signal_name: str, after_s: float, yes: bool, ru
     for name, pid in reply["pids"].items():
         when = f"will be sent SIG{signal_name} in {after_s:g} s" if after_s else f"was sent SIG{signal_name}"
         echo(f"{name} (pid {pid or 'none yet'}) of the cluster in {directory} {when}")
+
+
+def _current_replicas(run_dir: Path | None) -> int | None:
+    """Return the manager's number of replicas, or else the one with which the cluster was started."""
+    from zkv.runtime.client.admin_link import AdminLink
+
+    record = resolve_run_dir(run_dir).read()
+    manager = (record.get("manager") or {}).get("endpoint")
+    if manager:
+        with suppress(ZkvError), AdminLink(manager, timeout_s=1.0, secret=launcher_secret(run_dir)) as link:
+            return link.settings().replicas
+    replicas: int | None = record.get("replicas")
+    return replicas
 
 
 if __name__ == "__main__":

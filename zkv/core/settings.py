@@ -16,7 +16,7 @@ from __future__ import annotations
 import re
 import zlib
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, Final, NamedTuple
 
 from zkv.core.endpoints import (
@@ -317,6 +317,9 @@ class ClusterSettings:
         flag="--watch-history",
     )
 
+    next_min_in_sync: int | None = None
+    """While new replicas are being filled, the value that `min_in_sync` gets afterwards (SAFETY 74)."""
+
     def __post_init__(self) -> None:
         self.check()
 
@@ -327,6 +330,8 @@ class ClusterSettings:
             if not constraint.holds(self):
                 values = ", ".join(f"{name} is {format_number(getattr(self, name))}" for name in constraint.names)
                 raise SettingError(f"{values}, but {constraint.text} must hold: {constraint.reason}")
+        if self.next_min_in_sync is not None:
+            self.settled()  # its constructor checks that value
 
     def amended(self, changes: Mapping[str, Any]) -> ClusterSettings:
         """Return these settings with those of `changes` that are `CHANGEABLE`. Raises SettingError.
@@ -334,7 +339,25 @@ class ClusterSettings:
         `nodes` is the size at which the cluster was formed. It may have grown since, so `nodes` rises with `replicas`.
         """
         allowed = {name: value for name, value in changes.items() if name in CHANGEABLE}
-        return replace(self, nodes=max(self.nodes, allowed.get("replicas", 0)), **allowed)
+        if "min_in_sync" in changes:
+            allowed["next_min_in_sync"] = changes.get("next_min_in_sync")
+        if type(allowed.get("replicas")) is int:  # the constructor refuses any other value
+            allowed["nodes"] = max(self.nodes, allowed["replicas"])
+        return replace(self, **allowed)
+
+    def heading_for(self, wanted: ClusterSettings) -> ClusterSettings:
+        """Return `wanted`, except that `min_in_sync` does not rise until any new replicas are filled."""
+        wanted = wanted.settled()
+        if wanted.replicas <= self.replicas and self.next_min_in_sync is None:
+            return wanted
+        interim = min(self.resolved().min_in_sync, wanted.resolved().min_in_sync)
+        return replace(wanted, min_in_sync=interim, next_min_in_sync=wanted.min_in_sync)
+
+    def settled(self) -> ClusterSettings:
+        """Return these settings as they are once any new replicas are filled."""
+        if self.next_min_in_sync is None:
+            return self
+        return replace(self, min_in_sync=self.next_min_in_sync, next_min_in_sync=None)
 
     def resolved(self, fewest_copies: int | None = None) -> ClusterSettings:
         """Return these settings with a `min_in_sync` other than 0, as nodes and clients get them.
@@ -348,7 +371,8 @@ class ClusterSettings:
 
     def unresolved(self) -> ClusterSettings:
         """Return the settings of a node or a client with a `min_in_sync` of 0 in place of its default."""
-        return replace(self, min_in_sync=0) if self.min_in_sync == default_in_sync(self.replicas) else self
+        is_default = self.next_min_in_sync is None and self.min_in_sync == default_in_sync(self.replicas)
+        return replace(self, min_in_sync=0) if is_default else self
 
     @property
     def timers(self) -> Timers:
@@ -370,7 +394,10 @@ class ClusterSettings:
 
     def to_wire(self) -> dict[str, int | float | str]:
         """Return the settings as a plain dict, for MessagePack, JSON and the manager's state store."""
-        return {entry.name: getattr(self, entry.name) for entry in settings_of(ClusterSettings)}
+        wire = {entry.name: getattr(self, entry.name) for entry in settings_of(ClusterSettings)}
+        if self.next_min_in_sync is not None:
+            wire["next_min_in_sync"] = self.next_min_in_sync
+        return wire
 
     @classmethod
     def from_wire(cls, wire: Mapping[str, Any]) -> ClusterSettings:
@@ -381,10 +408,10 @@ class ClusterSettings:
         """
         if not isinstance(wire, Mapping):
             raise SettingError(f"settings must be a map, not {type(wire).__name__}")
-        return cls(**{entry.name: wire[entry.name] for entry in settings_of(cls) if entry.name in wire})
+        return cls(**{entry.name: wire[entry.name] for entry in fields(cls) if entry.name in wire})
 
 
-LIVE: Final = ("memory_limit_bytes", "eviction", "min_in_sync")
+LIVE: Final = ("memory_limit_bytes", "eviction", "replicas", "min_in_sync")
 """Settings that `zkv admin set` changes while the cluster runs."""
 RESET_WARNING: Final = (
     "--on-loss reset is kept from an earlier start: if all nodes of a shard fail for longer than --loss-grace, the "
@@ -393,7 +420,7 @@ RESET_WARNING: Final = (
 """The warning for a cluster that inherits this setting, which can delete data that is still on disk."""
 TIMERS: Final = Timers._fields
 """Settings that change only with the shard map; see `zkv.core.timers`."""
-CHANGEABLE: Final = frozenset((*LIVE, *TIMERS, "replicas", "on_loss", "loss_grace_s", "overflow", "fill_bytes_per_s"))
+CHANGEABLE: Final = frozenset((*LIVE, *TIMERS, "on_loss", "loss_grace_s", "overflow", "fill_bytes_per_s"))
 """Settings that can be changed when the manager restarts. Members may disagree on all but the `TIMERS`."""
 MIN_MEMORY_BYTES: Final = 16 * 1024
 """A lower memory limit for existing data is assumed to be a number whose unit was forgotten."""
@@ -587,7 +614,7 @@ class ManagerConfig:
         "If the state holds a cluster, apply the settings given here to it. These settings can be changed: "
         + ", ".join(sorted(CHANGEABLE))
         + ". The variable can stay set: unlike the flag, it replaces a value of `zkv admin set` only when the given "
-        "value has changed.",
+        "value has changed. The flag does not lower --replicas to a value that has not changed either.",
         False,
         env=AMEND_ENV,
     )

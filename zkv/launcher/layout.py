@@ -42,9 +42,13 @@ def gets_one_shard(spec: ClusterSpec) -> bool:
     return spec.nodes <= spec.replicas
 
 
-def note_on_idle_nodes(spec: ClusterSpec, nodes: int) -> str | None:
-    """Return a message if some of so many `nodes` would hold no data because the cluster has one shard."""
-    if spec.settings.get("shards") != 1 or spec.shard_map is not None or nodes <= spec.replicas:
+def note_on_idle_nodes(spec: ClusterSpec, nodes: int, current_replicas: int | None = None) -> str | None:
+    """Return a message if some of so many `nodes` would hold no data because the cluster has one shard.
+
+    `current_replicas` takes the place of the spec's number, which `zkv admin set` may have changed.
+    """
+    replicas = current_replicas or spec.replicas
+    if spec.settings.get("shards") != 1 or spec.shard_map is not None or nodes <= replicas:
         return None
     flag = f"--shards {MANY_SHARDS}"
     if spec.remote is not None:
@@ -53,7 +57,11 @@ def note_on_idle_nodes(spec: ClusterSpec, nodes: int) -> str | None:
         step = f"start a new cluster with {flag} (in Python: shards={MANY_SHARDS})"
     else:
         step = f"run `zkv stop`, and then `zkv start {flag}` (in Python: shards={MANY_SHARDS}, reshard=True)"
-    return (
-        f"the cluster has one shard, so its data stays on {counted(spec.replicas, 'node')}, and a further node can "
-        f"only replace one of those. To spread the keys over all nodes, {step}"
+    note = (
+        f"the cluster has one shard and {counted(replicas, 'replica')}, so {nodes - replicas} of its {nodes} nodes "
+        "will hold nothing unless another fails or is drained."
     )
+    advisable = min(nodes, ClusterSettings().replicas)
+    if replicas < advisable:
+        note += f" To keep {advisable} replicas of each key, run `zkv admin set --replicas {advisable}`."
+    return f"{note} To spread the keys over all nodes, {step}"

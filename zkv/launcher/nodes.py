@@ -78,6 +78,7 @@ class Nodes:
     ) -> None:
         """`start(name, traits)` starts a process or raises LaunchError. The other callbacks are the supervisor's."""
         self._spec = spec
+        self._replicas = spec.replicas
         self._start = start
         self._call_later = call_later
         self._announce = announce
@@ -170,6 +171,10 @@ class Nodes:
         """Reply once all these nodes are listening, or with an error if one exits before that."""
         self._additions.append(_Addition(reply, names, set(names)))
 
+    def record_replicas(self, replicas: int) -> None:
+        """Record the manager's number of replicas, which decides whether an added node will hold data."""
+        self._replicas = replicas
+
     def on_ready(self, child: Process) -> None:
         """Handle a node that has started listening."""
         self._update_additions(child.name)
@@ -189,7 +194,8 @@ class Nodes:
                 addition.reply.error(why + _started_suffix(started), nodes=self._rows_of(started))
             else:
                 running = sum(node.state in ("up", "respawning") for node in self._nodes.values())
-                addition.reply.ok(nodes=self._rows_of(started), note=note_on_idle_nodes(self._spec, running))
+                note = note_on_idle_nodes(self._spec, running, self._replicas)
+                addition.reply.ok(nodes=self._rows_of(started), note=note)
 
     def _rows_of(self, names: list[str]) -> list[dict[str, Any]]:
         rows = {row["name"]: row for row in self.rows()}

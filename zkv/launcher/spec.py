@@ -207,6 +207,8 @@ class ClusterSpec:
     """Timeout for the start, until every shard is served; None to wait as long as there is progress."""
     private_nodes: dict[str, NodeTraits] = field(default_factory=dict)
     """If there are any, these nodes form a private cluster (`zkv.launcher.resharding`)."""
+    keeps_replicas: bool = False
+    """Whether `replicas` is inherited from the last start, so that a value in the manager's state takes precedence."""
     wanted_replicas: int | None = None
     """The number of replicas that the user gave, or else the default, if `replicas` is lower for lack of nodes."""
 
@@ -336,8 +338,9 @@ class ClusterSpec:
         does not replace it.
         """
         defaults = ClusterSettings().to_wire()
-        omitted = {name: defaults[name] for name in sorted(CHANGEABLE - {"replicas", *LIVE, *self.settings})}
-        kept = [name for name in LIVE if name not in self.given_settings]
+        omitted = {name: defaults[name] for name in sorted(CHANGEABLE - {*LIVE, *self.settings})}
+        given = self.given_settings if self.keeps_replicas else (*self.given_settings, "replicas")
+        kept = [name for name in LIVE if name not in given]
         return ["--amend", "--keep", ",".join(kept), *_setting_flags(omitted)]
 
     def changes(self, previous: Mapping[str, Any]) -> bool:

@@ -27,7 +27,7 @@ def test_write_succeeds_as_soon_as_the_command_has_raised_the_limit(steady_clust
         reply = admin_set(cluster, "--memory-limit", "8MiB")
         kv.put("large", bytes(2 * MIB))
         assert reply == {
-            "settings": {"memory_limit_bytes": 8 * MIB, "eviction": "none", "min_in_sync": 1},
+            "settings": {"memory_limit_bytes": 8 * MIB, "eviction": "none", "replicas": 1, "min_in_sync": 1},
             "own_limits": {},
             "unconfirmed": [],
         }

@@ -16,7 +16,7 @@ from zkv.core.node.memory.memory_limit import WRITE_THRESHOLD
 from zkv.core.settings import LIVE, MIN_MEMORY_BYTES, ClusterSettings, Setting, settings_of
 from zkv.core.units import exact_size
 from zkv.errors import TimedOut
-from zkv.text.render import as_json, byte_count
+from zkv.text.render import as_json, byte_count, counted
 
 if TYPE_CHECKING:
     from zkv.runtime.client.admin_link import AdminLink
@@ -44,14 +44,18 @@ def _type_of(setting: Setting) -> click.ParamType[Any]:
     cls=Command,
     epilog="""\
 The manager stores the new values, so the next start keeps them. The command returns when all nodes that are up have
-applied them. It asks before it lowers the memory limit below what a node holds, and before it turns on eviction for a
-namespace that is over its quota.
+applied them. Replicas are then added or dropped in the background, and `zkv status` shows the progress. While new
+replicas are being filled, a write needs no more replicas than it did before.
+
+The command asks before it lowers --replicas or --min-in-sync, before it lowers the memory limit below what a node
+holds, and before it turns on eviction for a namespace that is over its quota.
 
 Examples:
 
   zkv admin set                                      show the current values
   zkv admin set --memory-limit 2GiB
   zkv admin set --memory-limit 512MiB --eviction lru --yes
+  zkv admin set --replicas 3                         keep three replicas of each key; needs three nodes
   zkv admin set --min-in-sync 1                      accept writes that only one replica has
 """,
 )
@@ -59,16 +63,17 @@ Examples:
 @yes_option
 @slow_admin_options
 def set_settings(manager: str | None, timeout: float, json_: bool, yes: bool, **options: Any) -> None:
-    """Change the memory limit, the eviction policy or --min-in-sync of a running cluster.
+    """Change the replicas, the memory limit or the eviction policy of a running cluster.
 
     To limit one namespace, use `zkv admin namespace set`.
     """
     changes = {name: value for name, value in options.items() if value is not None}
     with open_admin_link(manager, timeout) as link:
         old = link.settings()
-        new = old.amended(changes)
+        new = old.unresolved().settled().amended(changes).resolved() if changes else old
         nodes = _nodes_up(link)
         if changes:
+            _confirm_fewer_replicas(old.settled().resolved(), new, changes, yes=yes, json_=json_)
             _confirm_lower_limit(old, new, nodes, yes=yes, json_=json_)
             if new.eviction not in (old.eviction, "none"):
                 _confirm_eviction(link.status(), yes=yes, json_=json_)
@@ -83,15 +88,33 @@ def set_settings(manager: str | None, timeout: float, json_: bool, yes: bool, **
         show(as_json({"settings": values, "own_limits": own_limits, "unconfirmed": []}))
         return
     words = [f"--memory-limit {exact_size(new.memory_limit_bytes)}", f"--eviction {new.eviction}"]
-    if "min_in_sync" in changes or not changes:
+    if "replicas" in changes or not changes:
+        words.append(f"--replicas {new.replicas}")
+    if "replicas" in changes or "min_in_sync" in changes or not changes:
         words.append(f"--min-in-sync {new.min_in_sync}")
     show(" ".join(words))
+    if new.replicas > old.replicas:
+        echo("The new replicas are being filled in the background; `zkv status` shows the progress.")
     for name, limit in own_limits.items():
         echo(f"{name} keeps the memory limit with which it was started: {exact_size(limit) if limit else 'none'}")
 
 
 def _nodes_up(link: AdminLink) -> Sequence[NodeStatus]:
     return [node for node in link.status()["nodes"] if node["state"] == "up"]
+
+
+def _confirm_fewer_replicas(
+    old: ClusterSettings, new: ClusterSettings, changes: Mapping[str, Any], *, yes: bool, json_: bool
+) -> None:
+    """Ask before keys or writes get fewer replicas. Raises UsageError if nobody can be asked."""
+    if new.replicas < old.replicas:
+        action = f"delete replicas, and keep only {new.replicas} of the {old.replicas} that each key has"
+        confirm_loss(action, yes=yes, json_=json_)
+    elif "min_in_sync" in changes and new.min_in_sync < old.min_in_sync:
+        action = (
+            f"acknowledge writes that are on only {counted(new.min_in_sync, 'replica')}, instead of {old.min_in_sync}"
+        )
+        confirm_loss(action, yes=yes, json_=json_)
 
 
 def _confirm_lower_limit(

@@ -61,6 +61,8 @@ class ClusterState:
         """
         self.settings = self._stored_settings = stored.settings
         """The components keep the object that they start with, so they must read no `LIVE` setting from it."""
+        self.cluster_version = stored.cluster_version
+        """As at the start of the current step."""
         self.timers = TimerChange(stored, log)
         settings = stored.settings.with_timers(self.timers.lenient)
         self.map = stored.map
@@ -100,11 +102,16 @@ class ClusterState:
         self._resolved_from: tuple[ClusterSettings, Layout | None] | None = None
         self._resolved = self.settings
         """The cached value of `shared_settings`."""
+        self._sent = self.shared_settings
+        """The value of `shared_settings` at the last call of `take_news_of_settings`."""
+        self._unfilled_version = 0
+        """The last version of the map in which `settle_settings` has found replicas missing."""
 
     # --- updates, in the order of a step ------------------------------------------------------------------------------
 
-    def start_step(self, now_ms: float) -> None:
+    def start_step(self, now_ms: float, cluster_version: int) -> None:
         """Advance the clocks."""
+        self.cluster_version = cluster_version
         self.now_ms = now_ms
         self.roster.tick(now_ms)
 
@@ -204,6 +211,46 @@ class ClusterState:
         if not self.recovery.is_done or not self.map.version:
             return None
         return self.balancing.relieve_nodes(self.map, self.shared_settings, self.disks, self.health)
+
+    def change_settings(self, settings: ClusterSettings) -> None:
+        """Replace the settings with some that differ only in those that are `LIVE`."""
+        self.settings = settings
+        self.balancing.scheduler.replicas = settings.replicas
+        self.monitor.invalidate()
+        self.idle_mode.record_activity(self.now_ms)  # an idle node rarely sends a HELLO
+
+    def settle_settings(self) -> None:
+        """Let `min_in_sync` rise if it has waited for new replicas, and those are filled (SAFETY 74)."""
+        if self.settings.next_min_in_sync is None or not self.recovery.is_done:
+            return
+        if self.map.version == self._unfilled_version:
+            return
+        if not self.are_replicas_filled():
+            self._unfilled_version = self.map.version
+            return
+        self.change_settings(self.settings.settled())
+        needed = self.shared_settings.min_in_sync
+        text = f"the new replicas are filled, and a write needs {needed} of {self.settings.replicas}"
+        self.log.add("settings", text, settings={"min_in_sync": needed})
+
+    def are_replicas_filled(self) -> bool:
+        """Return whether each shard has all the replicas that it can get, and would accept writes once settled."""
+        if self.balancing.placement.layout is not None:
+            return True  # the operator decides how many replicas each shard has
+        needed = self.settings.settled().resolved().min_in_sync
+        possible = min(self.settings.replicas, len(self.roster.eligible_members(on_probation=True)))
+        for replicas in {shard.replicas for shard in self.map.shards}:
+            with_disk = sum(self.map.members[boot].disk for boot in replicas)
+            counted = with_disk or len(replicas)  # as the primary counts them (SAFETY 70)
+            if len(replicas) < possible or counted < needed:
+                return False
+        return True
+
+    def take_news_of_settings(self) -> bool:
+        """Return whether `shared_settings` have changed since the last call. The caller must send them to the nodes."""
+        sent = self._sent
+        self._sent = self.shared_settings
+        return sent is not self._sent and sent.with_timers(self._sent.timers) != self._sent
 
     @property
     def has_changed_settings(self) -> bool:
@@ -320,6 +367,7 @@ class ClusterState:
             disks=self.disks,
             absent=frozenset(roster.stopping),
             min_in_sync=self.shared_settings.min_in_sync,
+            lacks_settings=self.memory.lacks_settings(self.shared_settings, roster.members),
             is_unconfirmed=self.losses.disk_rejoin.is_map_unconfirmed,
         )
 

@@ -105,12 +105,14 @@ class StoredState:
 
     @property
     def intended(self) -> ClusterSettings:
-        """The settings that the cluster has once its timers have changed."""
-        return self.settings.with_timers(self.wanted_timers)
+        """The settings that the cluster has once its timers have changed, and any new replicas are filled."""
+        return self.settings.settled().with_timers(self.wanted_timers)
 
     def intending(self, settings: ClusterSettings) -> StoredState:
         """Return this state with other `intended` settings."""
         wanted = self.wanted_timers if settings.timers == self.intended.timers else settings.timers
+        if self.map.version and not self.layout:
+            settings = self.settings.heading_for(settings)
         return replace(self, settings=settings.with_timers(self.settings.timers), wanted_timers=wanted)
 
 

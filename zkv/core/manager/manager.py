@@ -162,8 +162,8 @@ class Manager:
             self.placement.offer(stored.layout)
 
     def _log_amendment(self, before: ClusterSettings) -> None:
-        old = before.to_wire()
-        changed = {name: value for name, value in self.settings.to_wire().items() if value != old[name]}
+        old = before.settled().to_wire()
+        changed = {name: value for name, value in self.settings.settled().to_wire().items() if value != old[name]}
         if changed:
             text = ", ".join(f"{name} from {old[name]} to {value}" for name, value in changed.items())
             self.log.add("settings", f"the manager's options changed {text}", settings=changed)
@@ -239,7 +239,7 @@ class Manager:
             text = f"the manager {action} with map {short_version(self.map.version)}"
             self.log.add("manager", text, boot=f"{self.boot:016x}", is_start=True, map_version=self.map.version)
             self._log_amendment(self._unamended)
-        self.state.start_step(now_ms)
+        self.state.start_step(now_ms, self._releases.version)
 
     @property
     def _may_form(self) -> bool:
@@ -255,6 +255,7 @@ class Manager:
             factors = state.update_pressure()
         if not state.recovery.is_done:
             state.recovery.is_held = self._may_have_outdated_members()
+        state.settle_settings()
         delta = self._next_delta()
         if delta is not None:
             state.departures.update(state.map.members, state.roster.members)
@@ -331,7 +332,7 @@ class Manager:
                 self._beacons.send_now()  # it ends idle mode, and starts the new interval
         if persist.users is not None:
             self._beacons.send_now()  # it shows the new digest
-        if persist.cluster_version is not None:
+        if state.take_news_of_settings() or persist.cluster_version is not None:
             for boot, route in self._releases.routes_to(state.roster.members).items():
                 outbox.reply_deferred(route, boot, Welcome)
         self._queue_quota_messages(persist)

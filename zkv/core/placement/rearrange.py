@@ -150,6 +150,8 @@ def _trim(copies: Copies) -> Iterator[None]:
         if not surplus[members]:
             continue
         while choice := _surplus(copies, copies.members[shard]):
+            if len(copies.members[shard]) > copies.replicas:  # the number of replicas has fallen
+                choice = [member for member in choice if member != members[0]] or choice
             # Break ties towards the last replica, because the first is the primary.
             donor = max(reversed(choice), key=lambda member: len(copies.held[member]) - copies.ideals[member])
             copies.move(shard, donor, NO_NODE)

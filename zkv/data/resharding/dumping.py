@@ -41,17 +41,19 @@ def dump_cluster(
     say: Say,
     timeout_s: float,
     wal_copies: int = 0,
+    given: Mapping[str, Any] | None = None,
 ) -> Manifest:
     """Fill a new directory (`zkv.data.resharding.manifest`). Raises ZkvError or OSError.
 
     `changes` are the settings in which the successor differs. `wal_copies` of its replicas will be on the same disk.
+    `given` becomes the successor's `StoredState.given`.
     """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if any(file.name not in VOLUME_ENTRIES for file in directory.iterdir()):
         raise UsageError(f"{directory} is not empty: choose a new directory")
     status = _wait_until_whole(link, timeout_s)
     convert_cluster(kv)  # the successor must be an exact copy, so it cannot convert anything itself
-    old = link.settings().unresolved()
+    old = link.settings().unresolved().settled()
     nodes = max(old.replicas, len(room.running_nodes(status)))
     settings = replace(old, **{"nodes": nodes, **changes})
     room.check_disk(directory, status, wal_copies)
@@ -85,6 +87,7 @@ def dump_cluster(
         ShardMap.empty(manifest.successor),
         anchor=anchor,
         is_converted=True,
+        given=given,
         users=UserTable.unpacked(link.ask("users")["table"]),
     )
     with closing(Sqlite(directory / STATE_DIR)) as store:

@@ -13,6 +13,7 @@ from typing import Any, Final, Protocol, TypeGuard
 from zkv.core.settings import NodeConfig
 from zkv.errors import LaunchError, SettingError, UsageError
 from zkv.launcher.control.channel import ControlReply
+from zkv.launcher.control.manager_link import ManagerRequests
 from zkv.launcher.nodes import Nodes
 from zkv.launcher.partitions import Partitions
 from zkv.launcher.processes import Process
@@ -29,6 +30,7 @@ class Controllable(Protocol):
 
     nodes: Nodes
     partitions: Partitions
+    manager_link: ManagerRequests
 
     @property
     def phase(self) -> str: ...
@@ -89,6 +91,9 @@ def _add(supervisor: Controllable, request: dict[str, Any], reply: ControlReply)
     if supervisor.phase != "running":
         reply.error(f"the cluster is {supervisor.phase}: try again when it is running")
         return
+    supervisor.manager_link.request(
+        lambda link: link.status()["replicas"], supervisor.nodes.record_replicas, on_refused=lambda _: None
+    )
     try:
         names = supervisor.nodes.add(count, zone, weight, limit)
     except LaunchError as error:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zkv.core.settings import RESET_WARNING, ClusterSettings
 from zkv.errors import SettingError
@@ -18,6 +18,9 @@ from zkv.launcher.files.resume import Options, resume
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.files.security import check_has_no_users, choose_security, security_of
 from zkv.launcher.spec import MANAGER, ClusterSpec, Remote
+
+if TYPE_CHECKING:
+    from zkv.core.manager.effects import StoredState
 
 
 class BuiltSpec(NamedTuple):
@@ -74,8 +77,11 @@ def build_spec(
         switch.recover(Path(directory))
     stored = None if directory is None else previous_cluster(directory)
     previous = None if options.fresh or data_dir is None else stored
-    if previous and data_dir:
-        previous = _with_current_limit(previous, data_dir)
+    given_replicas = options.replicas
+    state = _manager_state(data_dir) if previous and data_dir else None
+    if previous and state is not None:
+        previous = _with_current_values(previous, state.intended)
+        options = _without_former_replicas(options, state)
 
     settings = options.settings
     if memory_settings is not None and "memory_limit_bytes" not in settings:
@@ -106,6 +112,7 @@ def build_spec(
         zones=tuple(options.zones) or None,
         weights=tuple(options.weights) or None,
     )
+    has_same_replicas = previous is not None and previous.get("replicas") == stored_fields["replicas"]
     spec = ClusterSpec(
         run_dir=run_dir,
         data_dir=data_dir,
@@ -114,6 +121,7 @@ def build_spec(
         fresh=options.fresh,
         restore=options.restore,
         resizes=previous is not None and _resizes(options, stored_fields, previous),
+        keeps_replicas=has_same_replicas and resumed.replicas is None,
         durability=usual_durability if options.durability is None else options.durability,
         insecure=insecure,
         **security,
@@ -133,6 +141,11 @@ def build_spec(
     had_backups = stored is not None and "backup" in stored.get("options", {})
     if had_backups and not previous and options.backup.directory is None:
         resumed.notes.append("this cluster makes no backups, because it does not inherit the last one's --backup-dir")
+    if options.replicas != given_replicas:
+        resumed.notes.append(
+            f"the cluster keeps {spec.replicas} replicas, because a start does not undo `zkv admin set`; to drop "
+            f"some, run `zkv admin set --replicas {given_replicas}`"
+        )
     if previous and resumed.replicas is None:
         resumed.notes.extend(_notes_on_replicas(spec, previous.get("replicas", spec.replicas)))
     if previous and "shards" not in settings:
@@ -171,17 +184,39 @@ def _resizes(options: Options, fields: Mapping[str, Any], previous: Mapping[str,
     return any(fields[name] != previous[name] for name in ("nodes", "replicas") if name in previous)
 
 
-def _with_current_limit(previous: dict[str, Any], data_dir: str) -> dict[str, Any]:
-    """Return `previous` with the memory limit in the manager's state, which `zkv admin set` may have changed.
-
-    Other options are checked against that limit.
-    """
+def _manager_state(data_dir: str) -> StoredState | None:
     from zkv.runtime.wal.verify import stored_state
 
-    state = None
-    settings = previous["settings"]
     with suppress(OSError):  # a start does not otherwise need room for temporary files
-        state = stored_state(Path(data_dir, MANAGER))
-    if state is None or state.settings.memory_limit_bytes == settings.get("memory_limit_bytes", 0):
-        return previous
-    return previous | {"settings": settings | {"memory_limit_bytes": state.settings.memory_limit_bytes}}
+        return stored_state(Path(data_dir, MANAGER))
+    return None
+
+
+def _with_current_values(previous: dict[str, Any], current: ClusterSettings) -> dict[str, Any]:
+    """Return `previous` with the values of `zkv admin set` that other options are checked against."""
+    settings = dict(previous["settings"])
+    for name in ("memory_limit_bytes", "min_in_sync"):
+        if getattr(current, name) != settings.get(name, 0):
+            settings[name] = getattr(current, name)
+    updated = previous | {"settings": settings, "replicas": current.replicas}
+    if current.replicas != previous.get("replicas"):
+        updated.pop("wanted_replicas", None)  # the operator has chosen a number since
+    return updated
+
+
+def _without_former_replicas(options: Options, state: StoredState) -> Options:
+    """Return `options` without a number of replicas that is left over from before `zkv admin set` raised it.
+
+    Raises SettingError if the number of nodes is too low for the cluster's replicas.
+    """
+    from zkv.core.manager.state.given_settings import would_undo_replicas
+
+    if type(options.replicas) is not int or options.shard_map or not would_undo_replicas(state, options.replicas):
+        return options
+    replicas = state.settings.replicas
+    if type(options.nodes) is int and options.nodes < replicas:
+        raise SettingError(
+            f"the cluster has grown to {replicas} replicas, which need {replicas} nodes: omit --nodes and --rep to "
+            f"resume it. To drop replicas, then run `zkv admin set --replicas {options.replicas}`"
+        )
+    return replace(options, replicas=None)

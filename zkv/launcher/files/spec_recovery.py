@@ -47,10 +47,10 @@ def _settings(data_dir: Path, nodes: list[Path]) -> dict[str, Any]:
 
     stored = stored_state(data_dir / MANAGER)
     if stored is not None and stored.map.version:
-        return dict(stored.settings.to_wire())
+        return dict(stored.settings.settled().to_wire())
     for node in nodes:
         with suppress(ZkvError, OSError, ValueError):
             for cluster, settings in recorded_starts(node):
                 if cluster:
-                    return dict(chosen_settings(settings).to_wire())
+                    return dict(chosen_settings(settings).settled().to_wire())
     return {}

@@ -276,7 +276,7 @@ class _ManagerServer:
 def _check_sole_manager(config: ManagerConfig, stored: StoredState | None) -> None:
     """Raise SettingError if the flag --amend cannot be obeyed. Its variable and elected managers only warn."""
     if stored is not None and not config.amends_changes_only:
-        stored.settings.amended(config.amendments)
+        stored.intended.amended(config.amendments)
     if config.advertise is not None:
         logger.warning("--advertise (ZKV_MANAGER_ADVERTISE) has no effect, because --state names no shared store")
 

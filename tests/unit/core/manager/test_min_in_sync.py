@@ -40,11 +40,10 @@ def test_nodes_get_the_default_for_the_number_of_replicas(replicas, needed):
 
 
 def test_default_follows_a_change_of_replicas():
-    harness = ManagerHarness()
-    for boot, (replicas, needed) in enumerate([(1, 1), (3, 2)], start=2):
-        harness.disk = amended(harness.disk, amend=True, replicas=replicas)
-        harness.start_manager(boot)
-        assert welcomed(harness) == needed
+    stored = amended(ManagerHarness().disk, replicas=3)
+    for replicas, needed in [(1, 1), (3, 2)]:
+        stored = amended(stored, amend=True, replicas=replicas)
+        assert stored.intended.resolved().min_in_sync == needed
 
 
 def test_default_allows_for_the_shard_with_the_fewest_copies_in_a_placement_file():
@@ -108,7 +107,7 @@ def test_number_rises_and_falls_together_with_replicas():
     stored = ManagerHarness(replicas=2).disk
     for replicas in (3, 1):
         stored = amended(stored, amend=True, replicas=replicas, min_in_sync=replicas)
-        assert (stored.settings.replicas, stored.settings.min_in_sync) == (replicas, replicas)
+        assert (stored.intended.replicas, stored.intended.min_in_sync) == (replicas, replicas)
 
 
 def test_forced_drain_that_would_stop_all_writes_is_refused():

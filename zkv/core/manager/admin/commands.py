@@ -19,6 +19,7 @@ from zkv.core.manager.admin.loss_commands import LOSS_VERBS
 from zkv.core.manager.admin.namespace_commands import NAMESPACE_VERBS
 from zkv.core.manager.admin.refusal import CommandRefused
 from zkv.core.manager.admin.scaling_advice import advise
+from zkv.core.manager.admin.setting_commands import change_settings
 from zkv.core.manager.admin.status import count_copies
 from zkv.core.manager.admin.user_commands import USER_VERBS
 from zkv.core.manager.cluster_state import ClusterState
@@ -30,9 +31,7 @@ from zkv.core.placement.rearrange import ImbalanceBound
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import MAX_COUNT, Admin, AdminReply, Load
 from zkv.core.protocol.wire import Malformed
-from zkv.core.settings import LIVE, MIN_MEMORY_BYTES, ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Member, is_large
-from zkv.errors import SettingError
 
 MOVES_SHOWN: Final = 1000
 """Maximum number of moves listed in a preview (its totals count all moves), and of events in one reply."""
@@ -257,37 +256,6 @@ def _declare_dead(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any
     return {"dead": [{"name": roster.members[boot].name, "boot": f"{boot:016x}"} for boot in boots]}
 
 
-def _set(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
-    """Change `LIVE` settings, and return all of those. A node gets them in the reply to its next HELLO."""
-    _require_formed(state)
-    fixed = [name for name in args if name not in LIVE]
-    if fixed:
-        raise CommandRefused(f"{str(fixed[0])[:40]!r} cannot be set while the cluster runs; {', '.join(LIVE)} can")
-    old = state.settings
-    try:
-        new = old.amended(args)
-    except SettingError as error:
-        raise CommandRefused(str(error)) from None
-    if new.memory_limit_bytes != old.memory_limit_bytes:
-        _check_memory_limit(new)
-    changed = {name: getattr(new, name) for name in LIVE if getattr(new, name) != getattr(old, name)}
-    if changed:
-        state.settings = new
-        state.monitor.invalidate()
-        state.idle_mode.record_activity(state.now_ms)  # an idle node rarely sends a HELLO
-        text = ", ".join(f"{name} from {getattr(old, name)} to {value}" for name, value in changed.items())
-        state.log.add("settings", f"an operator changed {text}", settings=changed)
-    return {name: getattr(state.shared_settings, name) for name in LIVE}
-
-
-def _check_memory_limit(settings: ClusterSettings) -> None:
-    limit = settings.memory_limit_bytes
-    if 0 < limit < MIN_MEMORY_BYTES:
-        raise CommandRefused(f"a memory limit of {limit} bytes is too small: did you mean {limit}MiB?")
-    if not limit and settings.overflow == "disk":
-        raise CommandRefused("this cluster has --overflow disk, which needs a memory limit: set a higher one instead")
-
-
 def _raise_epochs(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Have the shards continue in at least the given epoch, and return how many do not yet."""
     _require_formed(state)
@@ -321,7 +289,7 @@ VERBS: Final[Mapping[str, Callable[[ClusterState, Mapping[str, Any]], dict[str, 
     "rebalance": _rebalance,
     "advise": _advise,
     "declare-dead": _declare_dead,
-    "set": _set,
+    "set": change_settings,
     "raise-epochs": _raise_epochs,
     "report-blocked": _report_blocked,
     "events": _events,

@@ -40,7 +40,7 @@ class Balancing:
         self.placement = PlacementSource(layout_file, stored.layout, settings, log)
         self.scheduler = Scheduler(settings)
         self.scheduler.layout = self.placement.layout
-        self.pressure = MemoryPressure(settings, log, memory, stored.factors, stored.events)
+        self.pressure = MemoryPressure(log, memory, stored.factors, stored.events)
         self.outliers = Outliers(log)
         self.dumped: set[int] = set()
         """The members that have announced a running dump."""
@@ -69,7 +69,9 @@ class Balancing:
         busy = self._must_wait(settings, health)
         nodes = roster.eligible_members()
         is_spreading = self.outliers.move is not None
-        changed = self.pressure.update(map, nodes, roster.load, busy or is_spreading, roster.awake_ms)
+        changed = self.pressure.update(
+            map, nodes, roster.load, settings.replicas, busy or is_spreading, roster.awake_ms
+        )
         if self.outliers.is_due(roster.awake_ms):
             is_relieving = changed or self.pressure.relocation is not None
             busy = busy or is_relieving or bool(roster.separated_pairs())

@@ -46,7 +46,6 @@ from zkv.core.manager.shards.heavy_shards import (
 )
 from zkv.core.placement.initial import Candidate, natural_order, shares
 from zkv.core.protocol.messages import Load
-from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Member, ShardMap
 
 RELIEF_TARGET: Final = 0.9
@@ -73,15 +72,9 @@ class MemoryPressure:
     """
 
     def __init__(
-        self,
-        settings: ClusterSettings,
-        log: EventLog,
-        reports: MemoryReports,
-        factors: Mapping[str, float],
-        events: Iterable[OperatorEvent],
+        self, log: EventLog, reports: MemoryReports, factors: Mapping[str, float], events: Iterable[OperatorEvent]
     ) -> None:
         """Resume with the `factors` and `events` of the stored state."""
-        self._settings = settings
         self._log = log
         self._reports = reports
         self.factors: dict[str, float] = dict(factors)
@@ -112,7 +105,7 @@ class MemoryPressure:
         return [node._replace(weight=node.weight * self.factors.get(node.name, 1.0)) for node in members]
 
     def update(
-        self, map: ShardMap, nodes: Sequence[Member], load: Mapping[int, Load], busy: bool, now_ms: float
+        self, map: ShardMap, nodes: Sequence[Member], load: Mapping[int, Load], replicas: int, busy: bool, now_ms: float
     ) -> bool:
         """Update the factors, and return whether they changed. Call this once per tick.
 
@@ -131,7 +124,7 @@ class MemoryPressure:
             return False
         is_stable = now_ms - self._stable_since_ms >= STABLE_MS
         overloaded = [boot for boot, since_ms in self._short_ms.items() if now_ms - since_ms >= HOLD_MS]
-        distribution = _Distribution(map, nodes, load, self._heavy, self._settings.replicas)
+        distribution = _Distribution(map, nodes, load, self._heavy, replicas)
         if not self.factors or not distribution.is_usage_low():
             self._low_usage_ms = None
         elif self._low_usage_ms is None:

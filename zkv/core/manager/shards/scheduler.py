@@ -3,8 +3,8 @@
 After a failure, `reconfigure` leaves each shard with its surviving replicas. The scheduler keeps a *target*, a list of
 nodes for each shard, and changes the shards one move at a time (see `moves`) until all have reached it. The target is
 computed from the eligible nodes, or from the placement file, and from where the copies are or are about to be. It is
-recomputed only when those nodes or the file change, or when a large or busy shard is to move, so the map stops changing
-when nothing else does.
+recomputed only when those nodes, the file or the number of replicas change, or when a large or busy shard is to move,
+so the map stops changing when nothing else does.
 
 Missing copies are created first and whatever their size, because the next failure may occur at any moment. Moves that
 only improve the balance are limited by their bytes (see `move_budget`). In a large cluster the target is computed one
@@ -85,6 +85,8 @@ class ClusterView(NamedTuple):
     absent: AbstractSet[int] = frozenset()
     """Members that keep their places in the target during a planned stop, but cannot take them (SAFETY 72)."""
     min_in_sync: int = 1
+    lacks_settings: bool = False
+    """Whether a member that is up has yet to confirm the manager's settings."""
     is_unconfirmed: bool = False
     """Whether no member has confirmed the map. A changed shard would make it supersede their newer map (SAFETY 30)."""
 
@@ -94,6 +96,8 @@ class Scheduler:
 
     def __init__(self, settings: ClusterSettings) -> None:
         self._settings = settings
+        self.replicas = settings.replicas
+        """The number of copies that each shard should have if no placement file is in use."""
         self.layout: Layout | None = None
         """The contents of the placement file, if one is in use."""
         self.target: list[tuple[int, ...]] = []
@@ -101,7 +105,7 @@ class Scheduler:
         self._base_target: list[tuple[int, ...]] = []
         """The target before members with a rank are moved out of the primary position."""
         self._inputs: object = None
-        """The nodes, placement file, separated pairs and relocation for which the latest computation was started."""
+        """The nodes and other inputs for which the latest computation was started."""
         self._slices: Iterator[Arrangement | None] = iter(())
         """The remaining slices of that computation."""
         self.is_planning = False
@@ -116,7 +120,7 @@ class Scheduler:
 
     def wanted(self, shard: int) -> int:
         """Return the number of copies that a shard should have."""
-        return len(self.layout.shards[shard]) if self.layout else self._settings.replicas
+        return len(self.layout.shards[shard]) if self.layout else self.replicas
 
     def mark_changed(self, shards: Iterable[int]) -> None:
         """Record that `shards` have changed, so that `next_changes` examines them."""
@@ -136,6 +140,7 @@ class Scheduler:
         inputs = (
             [(member.boot, member.zone, member.host, member.weight) for member in eligible],
             self.layout,
+            self.replicas,
             view.separated,
             view.relocation,
         )
@@ -168,9 +173,9 @@ class Scheduler:
             sets = [tuple(boots[name] for name in names if name in boots) for names in self.layout.shards]
             return iter([Arrangement(sets, ImbalanceBound())])
         current = self._expected_replicas(view.map, frozenset(member.boot for member in eligible))
-        replicas = self._settings.replicas
+        nodes = candidates(eligible)
         width = self._settings.scatter_width
-        return rearrange_around(view.heavy, view.relocation, candidates(eligible), current, replicas, width, view.busy)
+        return rearrange_around(view.heavy, view.relocation, nodes, current, self.replicas, width, view.busy)
 
     def _expected_replicas(self, map: ShardMap, boots: frozenset[int]) -> list[tuple[int, ...]]:
         """Return where the copies are or are about to be. Backfills in progress count as finished, and moves that have
@@ -184,7 +189,7 @@ class Scheduler:
                 if self._base_target:
                     aimed = [boot for boot in self._base_target[number] if boot in there and boot in boots]
                     rest = [boot for boot in there if boot in boots and boot not in aimed]
-                    there = tuple(aimed + rest[: max(0, self._settings.replicas - len(aimed))])
+                    there = tuple(aimed + rest[: max(0, self.replicas - len(aimed))])
             expected.append(there)
         return expected
 
@@ -225,6 +230,8 @@ class Scheduler:
                 continue
             if not _is_ready_to_change(shard, active[number], up, view.disks):
                 continue
+            if len(shard.replicas) > self.wanted(number):
+                target = _with_sound_replica(target, shard, self._ranks)
             backfilled = view.backfilled.get(number, frozenset())
             urgent = _leave_bad_disk(shard, target, view.disks.ranks)
             is_endangered = not is_complete and len(shard.replicas) < max(2, view.min_in_sync)
@@ -238,6 +245,8 @@ class Scheduler:
             if shard.primary in view.dumped and not urgent:
                 step = keeping_primary(step, shard)
             if step is None or not _is_safe(step, shard, view.fresh):
+                continue
+            if _is_premature(step, shard, view):
                 continue
             if view.disks.any_logs(shard.replicas) and not view.disks.any_logs(step.replicas):
                 continue  # the replica that leaves would clear the last WAL of the shard (SAFETY 70)
@@ -298,6 +307,21 @@ def _leave_bad_disk(shard: Shard, target: Sequence[int], ranks: Mapping[int, int
     if ranks.get(best, 0) >= ranks[shard.primary]:
         return None
     return MoveStep(MoveKind.HANDOVER, tuple(dict.fromkeys((best, *shard.replicas))), shard.learners)
+
+
+def _with_sound_replica(target: tuple[int, ...], shard: Shard, ranks: Mapping[int, float]) -> tuple[int, ...]:
+    """Return the target of a shard with surplus replicas. If all of it has a rank, a better replica stays as the
+    primary, because writes would otherwise fail (SAFETY 74).
+    """
+    best = min(shard.replicas, key=lambda boot: ranks.get(boot, 0))
+    if target and all(ranks.get(boot, 0) > ranks.get(best, 0) for boot in target):
+        return (best, *target)
+    return target
+
+
+def _is_premature(step: MoveStep, shard: Shard, view: ClusterView) -> bool:
+    """Return whether the change drops replicas that a primary with former settings may still need (SAFETY 74)."""
+    return view.lacks_settings and len(step.replicas) < len(shard.replicas)
 
 
 def _is_safe(step: MoveStep, shard: Shard, fresh: AbstractSet[int]) -> bool:

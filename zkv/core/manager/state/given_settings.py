@@ -5,6 +5,9 @@ that can be changed. Its variable is meant to stay set, and must not undo `zkv a
 therefore records the values that managers were given, and the variable applies a `LIVE` setting only if its value
 differs from that record. A state may lack that record, for example if it was recovered from the nodes.
 
+The flag may stay in a unit or a script too. It applies every given value, except that `replicas` falls only to a value
+that differs from the record, so that no restart drops the replicas that `zkv admin set` has added (SAFETY 74).
+
 A given `min_in_sync` needs no `--amend` if none has been chosen or given before.
 
 A process amends a setting only until it has seen its value stored. In a rolling restart, a standby that still has the
@@ -33,6 +36,13 @@ from zkv.core.settings import (
 from zkv.errors import SettingError
 
 Amendment = Callable[[StoredState], StoredState]
+
+
+def would_undo_replicas(stored: StoredState, replicas: int) -> bool:
+    """Return whether this given number may be left over from before `zkv admin set` chose a higher one."""
+    if not stored.map.version or stored.cluster_version < 8 or replicas >= stored.settings.replicas:
+        return False
+    return (stored.given or {}).get("replicas", replicas) == replicas
 
 
 class GivenSettings:
@@ -104,7 +114,12 @@ class GivenSettings:
             return "it applies only until the cluster has formed; start or drain nodes to change their number"
         if name != "nodes" and name not in CHANGEABLE:
             return "it is fixed when a cluster is created; to change it, load a dump into a new cluster"
-        if self._config.amends_changes_only and name in LIVE:
+        if name == "replicas" and not self._config.shard_map and would_undo_replicas(stored, int(value)):
+            return (
+                f"a restart does not drop replicas that `zkv admin set` may have added; run it with --replicas {value}"
+            )
+        is_settable = name in LIVE and (name != "replicas" or stored.map.version != 0)
+        if self._config.amends_changes_only and is_settable:
             if stored.given is None or stored.given.get(name) == value:
                 return f"{AMEND_ENV} does not undo `zkv admin set`; use that command if you want the given value"
             if name == "memory_limit_bytes" and 0 < int(value) < MIN_MEMORY_BYTES:
@@ -133,7 +148,9 @@ class GivenSettings:
             if self._obstacle(name, stored) is None:
                 stored = stored.intending(self._changed(stored.intended, name))
         # A value that is kept out for lack of a record is recorded too, or the next start would take it for a new one.
-        kept_out = LIVE if stored.given is None and self._config.amends_changes_only else ()
+        kept_out: tuple[str, ...] = ()
+        if stored.given is None:
+            kept_out = LIVE if self._config.amends_changes_only else ("replicas",)
         recorded = {
             name: value
             for name, value in self._values.items()
@@ -144,5 +161,5 @@ class GivenSettings:
         return replace(stored, given={**(stored.given or {}), **recorded})
 
     def _is_first_choice(self, stored: StoredState) -> bool:
-        was_chosen = stored.settings.min_in_sync != 0 or "min_in_sync" in (stored.given or {})
+        was_chosen = stored.intended.min_in_sync != 0 or "min_in_sync" in (stored.given or {})
         return "min_in_sync" in self._values and not was_chosen

@@ -149,7 +149,7 @@ class MapAdoption:
         if old.version and (is_unused or not supersedes(new, state)):
             _record_compared_holder(state, boot)
             if has_newer_settings(new, state):
-                state.settings = with_live_settings(settings, state.diverged.join_of(boot))
+                state.change_settings(with_live_settings(settings, state.diverged.join_of(boot), new))
             is_harmless = is_unused or old.descends_from(new.last_change)
             state.diverged.record_comparison(boot, new.version, state.roster.awake_ms, is_harmless=is_harmless)
             state.recovery.record_map_reply(boot)
@@ -157,7 +157,7 @@ class MapAdoption:
         if old.version and never_took_effect(old, new, state.diverged.followers_of(new)):
             self._unused_change = old.last_change
         if is_same_cluster:
-            settings = with_live_settings(settings, state.diverged.join_of(boot))
+            settings = with_live_settings(settings, state.diverged.join_of(boot), new)
         adopted = StoredState(
             new.cluster,
             settings.with_timers(timers_after(old.timers, new.timers)),
@@ -246,16 +246,20 @@ def takes_settings(version: int, own: ShardMap) -> bool:
     return version <= own.version
 
 
-def with_live_settings(settings: ClusterSettings, join: Join | None) -> ClusterSettings:
-    """Return stale `settings` with the values that `zkv admin set` has given to the node that sent `join`."""
+def with_live_settings(settings: ClusterSettings, join: Join | None, map: ShardMap) -> ClusterSettings:
+    """Return stale `settings` with the values that `zkv admin set` has given to the node that sent `join` and `map`.
+
+    A node's settings may lag behind its map, so a lower number of replicas counts only if the map agrees (SAFETY 74).
+    """
     if join is None or not join.settings:
         return settings
     theirs = ClusterSettings.from_wire(join.settings)
-    changes = {name: getattr(theirs, name) for name in LIVE}
-    if theirs.min_in_sync == settings.min_in_sync:
-        return settings.amended(changes)
-    chosen = cluster_version.chosen_settings(join.settings).min_in_sync
-    return settings.amended(changes | {"min_in_sync": min(chosen, settings.replicas)})
+    if theirs.min_in_sync != settings.settled().min_in_sync:
+        theirs = cluster_version.chosen_settings(join.settings)
+    changes = {name: getattr(theirs, name) for name in (*LIVE, "next_min_in_sync")}
+    if theirs.replicas < settings.replicas and any(len(shard.replicas) > theirs.replicas for shard in map.shards):
+        del changes["replicas"], changes["min_in_sync"]
+    return settings.amended(changes)
 
 
 def _is_abandoned(state: ClusterState) -> bool:

@@ -15,8 +15,11 @@ MIB = 2**20
 def test_change_is_stored_before_the_reply_and_survives_a_restart():
     harness = ManagerHarness()
     effects = harness.step([harness.frame(wire.ADMIN, "F", ["set", {"memory_limit_bytes": MIB}], cluster=0)])
-    assert [type(effect) for effect in effects if isinstance(effect, Persist | Send)] == [Persist, Send]
-    assert harness.admin("set", eviction="lru") == {"memory_limit_bytes": MIB, "eviction": "lru", "min_in_sync": 2}
+    stored, *sent = (effect for effect in effects if isinstance(effect, Persist | Send))
+    assert stored.settings.memory_limit_bytes == MIB
+    assert sorted(send.route for send in sent) == [b"A", b"B", b"C", b"F"]  # the nodes get it at once
+    reply = harness.admin("set", eviction="lru")
+    assert reply == {"memory_limit_bytes": MIB, "eviction": "lru", "replicas": 3, "min_in_sync": 2}
     harness.start_manager(2)
     assert (harness.manager.settings.memory_limit_bytes, harness.manager.settings.eviction) == (MIB, "lru")
 
@@ -30,7 +33,12 @@ def test_repeated_command_is_one_event():
 @pytest.mark.parametrize(
     "changes",
     [
-        {"replicas": 1},
+        {"shards": 1},
+        {"replicas": 0},
+        {"replicas": "2"},
+        {"replicas": 4},
+        {"replicas": 6},
+        {"replicas": 1, "min_in_sync": 2},
         {"eviction": "random"},
         {"memory_limit_bytes": "1GiB"},
         {"memory_limit_bytes": -1},
