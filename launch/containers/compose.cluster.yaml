@@ -1,4 +1,4 @@
-# A manager and three nodes. Other containers reach them at manager:5550.
+# A manager and three nodes. docs/operating/containers.md says how to add an application, and how to upgrade.
 #   docker build -f launch/containers/Containerfile -t zkv .
 #   docker compose -f launch/containers/compose.cluster.yaml up --wait
 # Applications mount the volume `client`. Its file `secret` is their ZKV_SECRET_FILE, and its text is the password of
@@ -28,17 +28,21 @@ x-node: &node
     start_period: 10m  # that of the image, which podman does not apply to another test
 
 services:
-  secret:  # creates the cluster's secret if it is missing, and derives that of the applications
+  # Runs its command, if it is given one. It then creates the cluster's secret if that is missing, and derives
+  # the secret of the applications.
+  secret:
     <<: *zkv
     restart: "no"
-    command:
+    entrypoint:
       - sh
       - -ec
       - |
+        "$$@"
         test -e /secret/cluster.secret || zkv admin secret new /secret/cluster.secret
         umask 027
         zkv admin secret client - --secret /secret/cluster.secret > /client/partial
         mv /client/partial /client/secret
+      - secret  # the script's name
     volumes: [secret:/secret, client:/client]
     healthcheck: {disable: true}
 
@@ -58,8 +62,10 @@ services:
   manager:  # healthy if the whole cluster is, by the check of the image
     <<: *zkv
     # One shard is fastest while each node holds all keys. To add nodes later, remove --shards before the first start.
-    command: zkv manager --bind tcp://0.0.0.0:5550 --state-dir /data/manager --nodes 3 --replicas 3 --shards 1 --amend
-    environment: *variables
+    command: zkv manager --bind tcp://0.0.0.0:5550 --state-dir /data/manager --nodes 3 --replicas 3 --shards 1
+    environment:
+      <<: *variables
+      ZKV_MANAGER_AMEND: "true"  # applies the options that you change above, but does not undo `zkv admin set`
     volumes: [manager:/data, secret:/secret:ro]
     # This makes Compose stop the manager first. Otherwise the stopping nodes would hand all shards to the last one.
     depends_on: [node1, node2, node3]

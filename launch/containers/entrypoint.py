@@ -1,14 +1,16 @@
-"""The entry point of the image. Without arguments, or with options, it runs `zkv start` with defaults for a container.
+"""The entry point of the image. It adds defaults for a container to `zkv start`, whose name may be omitted.
 
 Any other command runs as given. zkv is imported late, so that other commands start without delay.
 """
 
 from __future__ import annotations
 
+import argparse
 import os
 import re
 import signal
 import sys
+from pathlib import Path
 from typing import Any, Final, NoReturn
 
 FLAGS: Final = ("--print-logs", "--respawn", "--heartbeat-port=5551", "--map-port=5552", "--port-range=5560-5599")
@@ -24,6 +26,16 @@ no volume is mounted for {directory}, so the data would be lost with this contai
 
   --volume zkv-data:/data     a named volume that keeps the data; in Compose, volumes: [zkv-data:/data]
   --env ZKV_DURABILITY=none   no volume: the data is kept in memory, until the container stops"""
+DIRECTORY_OPTIONS: Final[dict[tuple[str, ...], tuple[str, str]]] = {
+    ("zkv", "node"): ("--data-dir", "ZKV_NODE_DATA_DIR"),
+    ("zkv", "manager"): ("--state-dir", "ZKV_MANAGER_STATE_DIR"),
+}
+"""The flag and the variable that say where a server keeps its data."""
+FRESH_MARK: Final = "started-fresh"
+"""This file is in the data directory if the last start had --fresh."""
+FRESH_IGNORED: Final = (
+    "--fresh is ignored, because the last start had it too. To delete the data again, first start once without it."
+)
 NO_GATEWAY: Final = (
     "The gateway for Redis clients is off, because their passwords would cross the network in clear text. If you trust "
     "the network, give the container the options --secure --insecure. --no-gateway omits this note."
@@ -54,7 +66,7 @@ def check_volume() -> None:
         fail(
             f"the user {os.getuid()} cannot write to {directory}, which belongs to the user "
             f"{os.stat(directory).st_uid}: mount a named volume, change the directory's owner, or run the container "
-            "as its owner with --user"
+            "as its owner with --user. A read-only container that keeps no data needs --tmpfs /data"
         )
 
 
@@ -77,6 +89,41 @@ def check_new_cluster(run_dir: str, data_dir: str) -> None:
             f"{CLIENT_DIR} has the secret of an earlier cluster, but {run_dir} is missing: mount the volume of that "
             f"cluster. To start an empty one, delete the volume at {CLIENT_DIR} too, as `compose down --volumes` does"
         )
+
+
+def check_server(command: list[str]) -> None:
+    """Exit if the command is a node or a manager that would lose its data with the container."""
+    option = DIRECTORY_OPTIONS.get(tuple(command[:2]))
+    if option is None or HELP_FLAGS.intersection(command):
+        return
+    flag, variable = option
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument(flag, dest="directory", nargs="?", default=os.environ.get(variable))
+    directory = parser.parse_known_args(command)[0].directory
+    if directory and not os.path.exists(directory) and not is_on_lasting_volume(directory):
+        fail(
+            f"no volume is mounted for {directory}, so the data would be lost with this container: mount a named "
+            f"volume there, or replace {flag} by --in-memory"
+        )
+
+
+def without_repeated_fresh(arguments: list[str], data_dir: str) -> list[str]:
+    """Remove --fresh if the last start had it too. A container repeats its command whenever it restarts."""
+    mark = Path(data_dir, FRESH_MARK)
+    try:
+        if "--fresh" not in arguments:
+            mark.unlink(missing_ok=True)
+        elif mark.exists():
+            print(FRESH_IGNORED, file=sys.stderr)
+            return [argument for argument in arguments if argument != "--fresh"]
+        else:
+            from zkv.runtime.files.atomic import write_atomically
+
+            mark.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            write_atomically(mark, "")
+    except OSError as error:
+        fail(f"cannot use the data directory {data_dir}: {error.strerror}")
+    return arguments
 
 
 def gateway_flags(given: dict[str, Any]) -> list[str]:
@@ -130,8 +177,6 @@ def provide_secret(given: dict[str, Any], run_dir: str, data_dir: str) -> str:
 
 def share_client_secret(secret_file: str) -> None:
     """Put the secret for applications into their volume, if there is one. Raises SettingError or OSError."""
-    from pathlib import Path
-
     from zkv.runtime.files.atomic import write_atomically
     from zkv.runtime.transport.secret import CLIENT, one_line_of, read_secrets
 
@@ -187,7 +232,8 @@ def start_arguments(arguments: list[str]) -> list[str]:
     if keeps_data and not has_data:
         check_new_cluster(run_dir, data_dir)
     flags = [*FLAGS, *gateway_flags(given), *secret_flags(given, run_dir, data_dir)]
-    is_new = given["fresh"] or not keeps_data or not has_data
+    arguments = without_repeated_fresh(arguments, data_dir)
+    is_new = "--fresh" in arguments or not keeps_data or not has_data
     for name, value in default_variables(given, is_new=is_new).items():
         if not os.environ.get(name):
             os.environ[name] = value
@@ -197,7 +243,10 @@ def start_arguments(arguments: list[str]) -> list[str]:
 def main(arguments: list[str]) -> None:
     if arguments == ["--version"]:
         run_other_command(["zkv", "--version"])
-    if arguments and not arguments[0].startswith("-"):
+    if arguments[:2] == ["zkv", "start"]:
+        arguments = arguments[2:]
+    elif arguments and not arguments[0].startswith("-"):
+        check_server(arguments)
         run_other_command(arguments)
     sys.argv = ["zkv", "start"]
     from zkv.cli.main import main as zkv  # from here on, SIGTERM ends the process although it is PID 1

@@ -1,7 +1,7 @@
 """An application that uses zkv's client and a Redis client. It runs in a container of its own.
 
 `write` stores the numbers from 0 on with each client, and prints those that were acknowledged. It repeats only a write
-that has failed. `read CLIENT COUNT` prints the numbers below COUNT that are missing.
+that has failed, and prints `failed:CLIENT` for it. `read CLIENT COUNT` prints the numbers below COUNT that are missing.
 """
 
 import itertools
@@ -15,10 +15,18 @@ import redis
 
 import zkv
 
-secret_file = os.environ.get("ZKV_SECRET_FILE")
-password = Path(secret_file).read_text().strip() if secret_file else None
+secret_file = os.environ["ZKV_SECRET_FILE"]
+
+
+class PasswordFile(redis.CredentialProvider):
+    def get_credentials(self):
+        return (Path(secret_file).read_text().strip(),)
+
+
 native = zkv.Client()
-gateway = redis.Redis(os.environ["GATEWAY"], password=password, decode_responses=True, socket_timeout=60)
+gateway = redis.Redis(
+    os.environ["GATEWAY"], credential_provider=PasswordFile(), decode_responses=True, socket_timeout=60
+)
 
 
 def write(name, put):
@@ -30,6 +38,7 @@ def write(name, put):
                 break
             except (zkv.ZkvError, redis.RedisError) as error:
                 if attempt == 0:
+                    os.write(1, f"failed:{name}\n".encode())
                     os.write(2, f"\n{time.strftime('%X')} {name}: {error!r}".encode())
         os.write(1, f"{name} {number}\n".encode())
 

@@ -1,10 +1,14 @@
 """Podman, Compose and the application, as the trials use them inside `tests/containers/engine`."""
 
 import json
+import re
+import shlex
 import subprocess
 import time
 from contextlib import contextmanager
 from pathlib import Path
+
+from tests.docs.pages import blocks_in
 
 ROOT = Path(__file__).parents[2]
 LIMIT_S = 180
@@ -40,6 +44,16 @@ def wait_until_healthy(container):
     wait_until(is_healthy, f"{container} is healthy")
 
 
+def manual_blocks(heading):
+    """Return the blocks of code in a section of the manual's page on containers."""
+    page = (ROOT / "docs/operating/containers.md").read_text()
+    return blocks_in(re.search(rf"^## {heading}\n(.*?)(?=^## |\Z)", page, re.MULTILINE | re.DOTALL)[1])
+
+
+def manual_commands(heading, number):
+    return [command for _, command, _ in manual_blocks(heading)[number].commands]
+
+
 class Project:
     """A shipped Compose file, and optionally one that overrides it."""
 
@@ -50,6 +64,14 @@ class Project:
     def __call__(self, *arguments):
         print(f"\n{time.strftime('%X')} compose {' '.join(arguments)}", end=" ", flush=True)
         return run("docker-compose", "--progress=quiet", *self._flags, *arguments).stdout
+
+    def shell(self, directory, *commands, status=0):
+        """Run commands of the manual, in which `docker compose` means this project. Return the last one's output."""
+        docker = f'docker() {{ shift; docker-compose --progress=quiet {shlex.join(self._flags)} "$@"; }}'
+        for command in commands:
+            print(f"\n{time.strftime('%X')} {command}", end=" ", flush=True)
+            result = run("bash", "-ec", f"cd {shlex.quote(str(directory))}; {docker}; {command}", status=status)
+        return result.stdout
 
     def container(self, service):
         return f"{self.name}-{service}-1"
@@ -75,7 +97,7 @@ class Application:
     def __init__(self, directory, *options):
         (wheel,) = (ROOT / "build/containers/wheels").glob("redis-*.whl")
         self._output = directory / "acknowledged"
-        self._command = ["podman", "run", "--rm", "--no-healthcheck", "--image-volume=ignore", *options]
+        self._command = ["podman", "run", "--rm", "--no-healthcheck", *options]
         self._command += [f"--volume={wheel}:/redis.whl:ro", "--env=PYTHONPATH=/redis.whl"]
         self._command += [f"--volume={Path(__file__).with_name('application.py')}:/application.py:ro"]
 
@@ -93,6 +115,9 @@ class Application:
 
     def acknowledged(self, client):
         return self._output.read_text().split().count(client)
+
+    def failures(self, client):
+        return self._output.read_text().split().count(f"failed:{client}")
 
     def wait_for_writes(self):
         for client in self.CLIENTS:

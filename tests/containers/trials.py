@@ -5,6 +5,7 @@ Only `make test-containers` runs this file. Its process stands for the host, whi
 
 import json
 import os
+import re
 import signal
 import socket
 import time
@@ -21,6 +22,7 @@ from tests.containers.tools import (
     Application,
     Project,
     inspect,
+    manual_commands,
     podman,
     run,
     wait_until,
@@ -106,9 +108,24 @@ print([path for path in ("/source", "/installed", "/root/.cache") if os.path.exi
     assert podman("run", "--rm", *CONFINED, "--user=0", "zkv", "python", "-c", script) == "[]\n[]"
 
 
+def test_image_has_the_legacy_time_zones():
+    script = """
+import datetime, time, zoneinfo
+print(datetime.datetime(2020, 1, 1, tzinfo=zoneinfo.ZoneInfo("US/Eastern")).tzname(), time.tzname[0])
+"""
+    assert podman("run", "--rm", "--env=TZ=US/Pacific", "zkv", "python", "-c", script) == "EST PST"
+
+
+@pytest.mark.parametrize("command", ["node --name node1 --data-dir /data/node", "manager --state-dir=state"])
+def test_server_refuses_a_new_directory_without_a_volume(command):
+    assert "no volume is mounted" in run("podman", "run", "--rm", "zkv", "zkv", *command.split(), status=2).stderr
+
+
 def test_image_refuses_to_start_without_a_volume_unless_it_keeps_no_data():
     assert "--volume" in run("podman", "run", "--rm", "zkv", status=2).stderr
-    podman("run", "--detach", "--name=server", "--env=ZKV_DURABILITY=none", "zkv")
+    in_memory = (*CONFINED, "--env=ZKV_DURABILITY=none")
+    assert "--tmpfs /data" in run("podman", "run", "--rm", *in_memory, "zkv", status=2).stderr
+    podman("run", "--detach", "--name=server", *in_memory, "--tmpfs=/data", "zkv")
     wait_until_healthy("server")
     podman("exec", "server", "zkv", "put", "greeting", "hello")
 
@@ -183,6 +200,32 @@ def test_secret_protects_both_kinds_of_clients(way, tmp_path):
     logs = run("podman", "logs", "server")
     assert secret.rpartition(".")[2] not in logs.stdout + logs.stderr
     stop("server")
+
+
+def test_advised_commands_give_a_reachable_cluster_and_keep_its_data_at_later_restarts():
+    def check_restart(value):
+        with Client("localhost:5550", timeout_s=60) as kv:
+            kv.put("key", value)
+            podman("kill", "server")
+            podman("start", "server")
+            wait_until_healthy("server")
+            assert kv.get("key") == value
+        stop("server")
+
+    start("--env=ZKV_INSECURE=1")
+    podman("exec", "server", "zkv", "put", "key", "original")
+    stop("server")
+    once = ("podman", "run", "--rm", "--volume=data:/data", "--env=ZKV_INSECURE=1", *CONFINED, "zkv")
+    run(*once, "sh", "-c", "mv run original && cp -a original run")
+    advice = re.search("`(.*?--restore.*?)`", run(*once, status=2).stderr)[1]
+    start("--env=ZKV_INSECURE=1", arguments=advice.split())
+    assert "original" in podman("exec", "server", "zkv", "get", "key")
+    check_restart("restored")
+
+    start("--env=ZKV_INSECURE=1", arguments=["zkv", "start", "--fresh"])
+    with Client("localhost:5550", timeout_s=60) as kv:
+        assert kv.get("key") is None
+    check_restart("fresh")
 
 
 @pytest.mark.parametrize("delay_s", [0, 0.3, 0.8])
@@ -292,6 +335,131 @@ def test_cluster_survives_the_loss_of_any_one_volume_after_down(tmp_path):
         application.assert_nothing_is_lost()
 
 
+def assert_only_the_current_secret_works(compose, service, old):
+    def put(status, *variables):
+        container = ("podman", "run", "--rm", f"--network={compose.name}_default", f"--env=ZKV_MANAGER={service}:5550")
+        run(*container, *variables, "zkv", "zkv", "put", "key", "value", status=status)
+
+    current = compose("exec", "-T", service, "zkv", "admin", "secret", "client", "-").strip()
+    put(0, f"--env=ZKV_SECRET={current}")
+    put(77, f"--env=ZKV_SECRET={old}")
+
+
+@pytest.mark.parametrize("way", ["generated", "text"])
+def test_manual_rotates_the_secret_of_one_container(way, tmp_path):
+    override = tmp_path / "override.json"
+
+    def provide_new_secret():
+        secret = podman("run", "--rm", "zkv", "zkv", "admin", "secret", "new", "-")
+        service = {"generated": {}, "text": {"environment": {"ZKV_SECRET": secret}}}[way]
+        override.write_text(json.dumps({"services": {"zkv": service}}))
+
+    provide_new_secret()
+    compose = Project("zkv", "compose.yaml", override)
+    compose("up", "--wait")
+    compose("exec", "-T", "zkv", "zkv", "put", "greeting", "hello")
+    old = compose("exec", "-T", "zkv", "cat", "/client/secret").strip()
+    delete, recreate = manual_commands("Rotating the secret", 0)
+    if way == "generated":
+        compose.shell(tmp_path, delete)
+    else:
+        provide_new_secret()
+    compose.shell(tmp_path, recreate)
+    assert_only_the_current_secret_works(compose, "zkv", old)
+    with Client(secret=SecretText(compose("exec", "-T", "zkv", "cat", "/client/secret")), timeout_s=60) as kv:
+        assert kv.get("greeting") == "hello"
+
+
+def test_manual_rotates_the_secret_of_three_nodes_without_a_failed_call(tmp_path):
+    compose = Project("zkv-cluster", "compose.cluster.yaml")
+    compose("up", "--wait")
+    old = compose("exec", "-T", "manager", "zkv", "admin", "secret", "client", "-").strip()
+    application = Application(tmp_path, "--network=zkv-cluster_default", *CLUSTER_APPLICATION)
+    *steps, retire = manual_commands("Rotating the secret", 1)
+    with application.writing():
+        for step, status in zip(steps[::2], steps[1::2], strict=True):
+            awaited = re.search(r"secret \w+ on all nodes", compose.shell(tmp_path, step))[0]
+            wait_until(lambda text=awaited, status=status: text in compose.shell(tmp_path, status), awaited)
+            application.wait_for_writes()
+        compose.shell(tmp_path, retire)
+        application.wait_for_writes()
+    assert application.failures("zkv") == 0
+    application.assert_nothing_is_lost()
+    assert_only_the_current_secret_works(compose, "manager", old)
+    with pytest.raises(redis.AuthenticationError), redis.Redis("127.0.0.1", password=old, retry=None) as gateway:
+        gateway.get("key:1")
+
+
+@pytest.fixture
+def release():
+    """Return a function that gives the tag `zkv` to a new image, and returns that image's id."""
+    original = inspect("zkv")["Id"]
+    podman("tag", original, "original")
+
+    def release():
+        container = podman("create", "original")
+        podman("commit", "--quiet", "--format=docker", f"--change=LABEL=release={uuid4()}", container, "zkv")
+        podman("rm", container)
+        return inspect("zkv")["Id"]
+
+    yield release
+    podman("tag", original, "zkv")
+
+
+def test_manual_upgrades_three_nodes_without_a_failed_call_and_a_plain_up_loses_nothing(tmp_path, release):
+    compose = Project("zkv-cluster", "compose.cluster.yaml")
+    compose("up", "--wait")
+    application = Application(tmp_path, "--network=zkv-cluster_default", *CLUSTER_APPLICATION)
+
+    def images():
+        return {inspect(compose.container(service))["Image"] for service in SERVERS}
+
+    *steps, last = manual_commands("Upgrading", 0)
+    with application.writing():
+        image = release()
+        compose.shell(tmp_path, *steps)
+        application.wait_for_writes()
+        assert application.failures("redis") == 0
+        servers = compose("ps", "--quiet", "manager", *NODES)
+        compose.shell(tmp_path, last)
+        application.wait_for_writes()
+        assert compose("ps", "--quiet", "manager", *NODES) == servers
+        assert (images(), application.failures("zkv")) == ({image}, 0)
+
+        image = release()
+        compose("up", "--wait")
+        application.wait_for_writes()
+        assert images() == {image}
+    application.assert_nothing_is_lost()
+
+
+@pytest.mark.parametrize("is_other_machine", [False, True], ids=["same machine", "other machine"])
+@pytest.mark.parametrize(
+    ("name", "file", "service", "block"),
+    [("zkv", "compose.yaml", "zkv", 0), ("zkv-cluster", "compose.cluster.yaml", "manager", 2)],
+    ids=["single", "cluster"],
+)
+def test_manual_restores_the_volumes_from_archives(name, file, service, block, is_other_machine, tmp_path):
+    compose = Project(name, file)
+    zkv = ("exec", "-T", service, "zkv")
+    compose("up", "--wait")
+    compose(*zkv, "put", "key", "archived")
+    compose.shell(tmp_path, *manual_commands("Archiving and restoring the volumes", block))
+    compose("up", "--wait")
+    compose(*zkv, "put", "key", "later")
+    volumes = set(compose("config", "--volumes").split())
+    compose("down")
+    assert set(podman("volume", "ls", "--quiet").split()) == {f"{name}_{volume}" for volume in volumes}
+
+    restore = manual_commands("Archiving and restoring the volumes", block + 1)
+    compose.shell(tmp_path, *restore[:-1], status=1)  # the volumes still have data
+    kept = set() if is_other_machine else {"secret", "client", "zkv-client"}
+    podman("volume", "rm", *(f"{name}_{volume}" for volume in volumes - kept))
+    compose.shell(tmp_path, *restore)
+    assert "archived" in compose(*zkv, "get", "key")
+    wait_until(lambda: status_in(compose.container(service))["health"] == "healthy", "all replicas are in sync")
+
+
 def test_shop_serves_an_order_and_keeps_it_through_down_and_up():
     shop = ROOT / "examples/shop"
     # Compose would build with Docker's buildx. Debian's Python, unlike that of the real base, needs the variable.
@@ -317,5 +485,6 @@ def test_shop_serves_an_order_and_keeps_it_through_down_and_up():
     assert json.loads(counts)["delayed"] == 1
     compose.stop()
     compose("down")
+    assert set(podman("volume", "ls", "--quiet").split()) == {"shop_zkv-data", "shop_zkv-client"}
     compose("up", "--no-build", "--wait")
     assert send("GET", "/orders")[0]["invoice"] == 1

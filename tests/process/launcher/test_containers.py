@@ -85,6 +85,17 @@ def test_stored_cluster_keeps_its_size(options, tmp_path):
     assert options("--insecure", "--fresh")["nodes"] == 1
 
 
+def test_fresh_that_stays_in_the_command_applies_only_to_the_first_start(options, tmp_path, capsys):
+    assert options("--fresh")["fresh"]
+    (tmp_path / "run" / "data" / SPEC_FILE).write_text("{}")
+    for _ in range(2):
+        repeated = options("--fresh")
+        assert (repeated["fresh"], repeated["nodes"]) == (False, None)
+        assert "--fresh is ignored" in capsys.readouterr().err
+    options()
+    assert options("--fresh")["fresh"]
+
+
 @pytest.mark.parametrize("variables", [{}, {"ZKV_INSECURE": "0"}, {"ZKV_INSECURE": "", "ZKV_SECRET": ""}])
 def test_first_start_creates_a_secret_and_shares_only_that_of_the_clients(options, tmp_path, variables, capsys):
     given = options(**variables)
