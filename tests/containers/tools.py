@@ -66,12 +66,12 @@ class Project:
         return run("docker-compose", "--progress=quiet", *self._flags, *arguments).stdout
 
     def shell(self, directory, *commands, status=0):
-        """Run commands of the manual, in which `docker compose` means this project. Return the last one's output."""
+        """Run commands of the manual, in which `docker compose` means this project. Return the last one's result."""
         docker = f'docker() {{ shift; docker-compose --progress=quiet {shlex.join(self._flags)} "$@"; }}'
         for command in commands:
             print(f"\n{time.strftime('%X')} {command}", end=" ", flush=True)
             result = run("bash", "-ec", f"cd {shlex.quote(str(directory))}; {docker}; {command}", status=status)
-        return result.stdout
+        return result
 
     def container(self, service):
         return f"{self.name}-{service}-1"

@@ -378,8 +378,8 @@ def test_manual_rotates_the_secret_of_three_nodes_without_a_failed_call(tmp_path
     *steps, retire = manual_commands("Rotating the secret", 1)
     with application.writing():
         for step, status in zip(steps[::2], steps[1::2], strict=True):
-            awaited = re.search(r"secret \w+ on all nodes", compose.shell(tmp_path, step))[0]
-            wait_until(lambda text=awaited, status=status: text in compose.shell(tmp_path, status), awaited)
+            awaited = re.search(r"secret \w+ on all nodes", compose.shell(tmp_path, step).stdout)[0]
+            wait_until(lambda text=awaited, status=status: text in compose.shell(tmp_path, status).stdout, awaited)
             application.wait_for_writes()
         compose.shell(tmp_path, retire)
         application.wait_for_writes()
@@ -412,18 +412,15 @@ def test_manual_upgrades_three_nodes_without_a_failed_call_and_a_plain_up_loses_
     application = Application(tmp_path, "--network=zkv-cluster_default", *CLUSTER_APPLICATION)
 
     def images():
-        return {inspect(compose.container(service))["Image"] for service in SERVERS}
+        return {inspect(compose.container(service))["Image"] for service in (*SERVERS, "secret")}
 
-    *steps, last = manual_commands("Upgrading", 0)
     with application.writing():
         image = release()
-        compose.shell(tmp_path, *steps)
+        compose.shell(tmp_path, *manual_commands("Upgrading", 0))
         application.wait_for_writes()
         assert application.failures("redis") == 0
-        servers = compose("ps", "--quiet", "manager", *NODES)
-        compose.shell(tmp_path, last)
+        compose("up", "--no-deps", "--wait", "gateway")
         application.wait_for_writes()
-        assert compose("ps", "--quiet", "manager", *NODES) == servers
         assert (images(), application.failures("zkv")) == ({image}, 0)
 
         image = release()
@@ -452,7 +449,8 @@ def test_manual_restores_the_volumes_from_archives(name, file, service, block, i
     assert set(podman("volume", "ls", "--quiet").split()) == {f"{name}_{volume}" for volume in volumes}
 
     restore = manual_commands("Archiving and restoring the volumes", block + 1)
-    compose.shell(tmp_path, *restore[:-1], status=1)  # the volumes still have data
+    for command in restore[:-1]:  # podman 4 does not always report the status of a container that it removes
+        assert "File exists" in compose.shell(tmp_path, command, status=None).stderr
     kept = set() if is_other_machine else {"secret", "client", "zkv-client"}
     podman("volume", "rm", *(f"{name}_{volume}" for volume in volumes - kept))
     compose.shell(tmp_path, *restore)
