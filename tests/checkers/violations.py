@@ -55,6 +55,7 @@ KINDS: Final[dict[str, KindInfo]] = {
     "wrong-count": KindInfo("The keys or bytes that a node counts for a namespace differ from a recount.", (60,)),
     "unlogged-write": KindInfo("A write was acknowledged that no in-sync replica has in its WAL.", (70,)),
     "under-replicated": KindInfo("A write was acknowledged with fewer than `min_in_sync` replicas.", (27,)),
+    "replica-count": KindInfo("The manager has left a shard with fewer replicas than it or its writes need.", (74,)),
     "fencing": KindInfo("A node ignored an epoch change or a refusal that should have fenced it.", (3, 6, 19)),
     "wrong-backfill": KindInfo("A backfill dropped a tombstone, or was reported too early or too late.", (20, 22)),
     "leftover-state": KindInfo("A node kept data of a shard that had to start empty.", (20, 33)),

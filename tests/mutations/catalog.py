@@ -31,6 +31,7 @@ from tests.mutations import (  # noqa: F401  # each registers its mutations
     loads,
     missing_keys,
     namespaces,
+    replica_counts,
     replication,
     restores,
     results,

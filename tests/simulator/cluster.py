@@ -24,6 +24,7 @@ from tests.simulator.checks.kept_copies import CopyChecker
 from tests.simulator.checks.lease_safety import LeaseChecker
 from tests.simulator.checks.map_changes import MapChecker, is_from_lost_state
 from tests.simulator.checks.node_invariants import check_node
+from tests.simulator.checks.replica_counts import count_changes
 from tests.simulator.checks.replies import ReplyChecker
 from tests.simulator.checks.write_ledger import WriteLedger
 from tests.simulator.direct import DirectNetwork
@@ -462,6 +463,16 @@ class SimCluster:
         if not is_from_lost_state(self.map, new, effect):
             self.map_checker.check_change(self.map, new, effect, before)
             self.map = new
+        if new.version:
+            self._follow_settings(self.manager_state.settings)
+
+    def _follow_settings(self, stored: ClusterSettings) -> None:
+        """Give `settings` the numbers of replicas that an operator has set."""
+        before = self.settings
+        values = {name: getattr(stored, name) for name in ("replicas", "min_in_sync", "next_min_in_sync")}
+        if any(getattr(before, name) != value for name, value in values.items()):
+            self.settings = before.amended(values)
+            count_changes(before, self.settings, self.counters)
 
     def call_finished(self, process: ClientProcess, call: Call, context: Any) -> None:
         """Check a finished call, record it in the history, and run its callback.

@@ -67,6 +67,7 @@ REQUIRED_COUNTERS: Final = (
     "watch events delivered",
     "watches lost",
     *RULE_COUNTERS[55],
+    *RULE_COUNTERS[74],
     "frozen scans restarted",
     "idle periods ended by clients",
     "expired leases dropped",

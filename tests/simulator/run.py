@@ -33,6 +33,7 @@ from tests.simulator.faults.overrides import (
     slow_cleanup,
     versions_nearly_exhausted,
 )
+from tests.simulator.faults.setting_changes import SettingChanges
 from tests.simulator.faults.slow_disks import SlowDisks
 from tests.simulator.processes import ClientProcess, NodeProcess
 from tests.simulator.scan_watch_clients import Scanner, Watcher, start_watchers
@@ -314,6 +315,7 @@ class SimRun:
             self.watchers += start_watchers(sim, client, lambda: self.in_fault_phase)
         self.faults.begin()
         self.slow_disks.begin()
+        SettingChanges(sim, lambda: self.in_fault_phase).begin()
         if sim.seed % 3 == 1:
             Defragmenter(sim, lambda: self.in_fault_phase).schedule_pass()
         sim.run(sim.clock.now_ms + (self.fixed_fault_phase_ms or self.fault_phase_ms))

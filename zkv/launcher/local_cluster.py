@@ -415,8 +415,8 @@ class LocalCluster:
         in bytes or as text such as "256MiB", and defaults to the cluster's limit. With `wait`, return only when the
         nodes hold their share of the replicas and no shard is moving.
 
-        If the cluster has one shard, a new node receives data only in place of a node that fails or is drained. A
-        RuntimeWarning says so, unless you have given `shards` yourself.
+        If the cluster has one shard, only as many nodes hold data as there are replicas. A RuntimeWarning says so,
+        unless you have given `shards` yourself.
 
         Raises UsageError or LaunchError, and with `wait` also TimedOut or ManagerUnreachable.
         """

@@ -7,6 +7,7 @@
 - `map_changes`: each durable map is a valid successor of the previous one.
 - `kept_copies`: no complete copy is discarded before it has been replaced.
 - `handovers`: a stopping node leaves a shard only to a replica that stays.
+- `replica_counts`: shards and writes follow a change of `replicas`, and no write needs a replica that is not filled.
 - `diverged_sides`: the steps of the manual recover the data after maps have diverged.
 - `lease_safety`: leases and takeovers never allow two nodes to serve one shard.
 - `cache_safety`: an entry that a client would serve from its cache is current, and no primary would write it.

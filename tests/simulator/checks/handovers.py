@@ -9,14 +9,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tests.checkers.violations import Violation
+from tests.simulator.checks.replica_counts import CountCheckingManager
 from tests.simulator.faults.random_reconfig import RandomManager
 from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.effects import Effect, Persist
 from zkv.core.shardmap import UP, Delta, ShardMap
 
 
-class CheckedManager(RandomManager):
-    """A manager whose handovers are checked."""
+class CheckedManager(RandomManager, CountCheckingManager):
+    """A manager whose handovers and numbers of replicas are checked."""
 
     def step(
         self,

@@ -8,6 +8,7 @@ from typing import Any, Final, Protocol
 
 from tests.checkers.linearizability import OK
 from tests.checkers.violations import Violation
+from tests.simulator.checks.replica_counts import describe_lag
 from tests.simulator.checks.tombstones import check_tombstones_dropped
 from tests.simulator.checks.true_health import check_stalls_end
 from tests.simulator.cluster import SimCluster
@@ -235,7 +236,9 @@ class Liveness:
                 return f"{node.pid} does not learn cluster time"
         if sim.manager.core.roster.is_unstable:
             return "a node stays suspected or on probation"
-        return "" if self._is_fully_replicated() else "shards keep moving"
+        if not self._is_fully_replicated():
+            return "shards keep moving"
+        return describe_lag(sim.manager.core.state, (node.core for node in sim.nodes.values() if node.alive))
 
     def _wait_for_replicas(self) -> bool:
         """Wait until every shard has all its replicas, and return whether that happened in time."""

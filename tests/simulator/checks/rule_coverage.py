@@ -103,6 +103,7 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     71: ("disks filled", "WALs repaired in place", "writes after a full disk"),
     72: ("planned stops", "handovers confirmed"),
     73: ("bank totals checked in dumps", "dump moments checked"),  # the launcher's part is not simulated
+    74: ("replicas raised", "replicas lowered", "min_in_sync raised", "min_in_sync lowered"),
 }
 """Rule number -> the names of its counters in `SimCluster.counters`."""
 

@@ -8,6 +8,7 @@
 - `full_disks`: another program that fills and frees the disks of nodes.
 - `slow_disks`: disks that are slow, stall, or fail.
 - `planned_stops`: nodes that are asked to stop, and return.
+- `setting_changes`: an operator who changes `replicas` and `min_in_sync`.
 - `forged_frames`: frames from a client that pretends to be a member.
 
 Crashes alone only shrink the sets of replicas, so in many seeds the manager also makes random legal changes to the map.

@@ -42,7 +42,8 @@ def would_undo_replicas(stored: StoredState, replicas: int) -> bool:
     """Return whether this given number may be left over from before `zkv admin set` chose a higher one."""
     if not stored.map.version or stored.cluster_version < 8 or replicas >= stored.settings.replicas:
         return False
-    return (stored.given or {}).get("replicas", replicas) == replicas
+    last_given = (stored.given or {}).get("replicas")
+    return last_given in (None, replicas)
 
 
 class GivenSettings:
