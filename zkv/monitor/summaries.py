@@ -86,8 +86,8 @@ class Summarizer:
         self._is_starting = False
         """Whether the next takeover ends a start from the disks, and not a failure."""
         self._move_counts: Counter[str] = Counter()
-        self._healing = 0, 0.0, 0
-        """The peak number of under-replicated shards, the time of the peak, and the keys backfilled until then."""
+        self._most_short = 0
+        """The peak number of under-replicated shards during the current repair."""
 
     def add_event(self, event: Mapping[str, Any]) -> None:
         """Add an event of the manager to the timeline."""
@@ -172,7 +172,7 @@ class Summarizer:
         health = status["health"]
         replicas = status["replicas"]
         lost = status["lost_shards"]
-        progress = self._healing_progress(status, now_ms)
+        progress = self._healing_progress(status)
         if health == "forming":
             return f"forming: {len(status['nodes'])} of {status['expected_nodes']} nodes have joined"
         if shown_health(status) == "starting":
@@ -214,14 +214,13 @@ class Summarizer:
             parts.insert(0, f"{unserved} of {status['shards']} shards are NOT served")
         elif status["recovery"]:
             parts.append(status["recovery"])
+        elif status["inactive_shards"]:  # the first takeover in the events need not be the last
+            inactive = f"{status['inactive_shards']} of {status['shards']} shards are not served"
+            parts.append(f"{'failover' if failed else 'handover'} in progress: {inactive}")
+        elif failed and not stalled:
+            parts.append("its keys are served" if len(failed) == 1 else "their keys are served")
         elif not stalled:
-            if failed:
-                whose = "its" if len(failed) == 1 else "their"
-            else:
-                whose = "all"
-            parts.append(
-                "failover in progress" if self._unserved and status["inactive_shards"] else f"{whose} keys are served"
-            )
+            parts.append("all keys are served")
         troubled = [node for node in status["nodes"] if node["disk_trouble"]]
         parts += [describe(node["name"], node["disk_trouble"]) for node in troubled[:2]]
         parts += stalled + refusals
@@ -233,14 +232,13 @@ class Summarizer:
             parts.append(progress)
         return "; ".join(parts)
 
-    def _healing_progress(self, status: Mapping[str, Any], now_ms: float) -> str:
+    def _healing_progress(self, status: Mapping[str, Any]) -> str:
+        """Count the repaired shards. The rate so far says little about the rest, so this estimates no time."""
         short = status["short_shards"] - status["lost_shards"] - starting_shards(status)
-        moving = status["moving"]
-        if short <= 0 or short > self._healing[0] or status["health"] == "degraded":
-            self._healing = short, now_ms, moving["fill_keys"]
-        most, began_ms, sent = self._healing
+        if short <= 0 or short > self._most_short or status["health"] == "degraded":
+            self._most_short = short
         if short <= 0:
             return ""
-        done, left = (moving["fill_keys"] - sent, moving["left_keys"]) if moving["left_keys"] else (most - short, short)
-        rest = f", about {format_duration(max(1000, (now_ms - began_ms) * left / done))} left" if done > 0 else ""
-        return f"{most - short} of {most} replicas restored{rest}"
+        if status.get("is_adding_replicas"):
+            return f"adding replicas: {status['shards'] - short} of {status['shards']} shards have {status['replicas']}"
+        return f"{self._most_short - short} of {self._most_short} replicas restored"

@@ -106,13 +106,15 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
         lines.append(f"{_shards(withheld)} withheld: the shard map file assigns no node")
     if inactive > 0 and health_apart_from_memory(status) != "healthy":  # otherwise they are only being handed over
         lines.append(f"{_shards(inactive)} currently not served")
-    if short > 0:
+    if short > 0 and status.get("is_adding_replicas"):
+        lines.append(f"the number of replicas is being raised to {status['replicas']}: {_shards(short)} not there yet")
+    elif short > 0:
         lines.append(f"{_shards(short)} under-replicated")
     if moving["shards"]:
         lines.append(
             f"{_shards(moving['shards'])} being backfilled: {counted(moving['left_keys'], 'key')} left to send"
         )
-    lines += problems + _missing_nodes(status)
+    lines += problems + _missing_nodes(status) + _empty_nodes(status)
     copies = {node["name"]: node["primaries"] + node["backups"] for node in status["nodes"] if node["draining"]}
     lines += [f"{name} is being drained: {counted(left, 'replica')} left" for name, left in copies.items()]
     if status["resets"]:
@@ -145,6 +147,22 @@ def _missing_nodes(status: Mapping[str, Any]) -> list[str]:
         for node in stopped[:REASONS_SHOWN]
     ]
     return awaited + [_describe_missing(node) for node in missing[:REASONS_SHOWN]]
+
+
+def _empty_nodes(status: Mapping[str, Any]) -> list[str]:
+    """Return a line if some nodes hold nothing, because there are fewer replicas than nodes."""
+    from zkv.core.manager.event_log import join_names
+
+    staying = [node for node in status["nodes"] if node["state"] == "up" and not node["draining"]]
+    empty = [node["name"] for node in staying if not node["primaries"] + node["backups"]]
+    has_surplus = len(staying) > status["shards"] * status["replicas"]
+    if not empty or not has_surplus or status["layout"] or status["short_shards"]:
+        return []
+    size = f"{counted(status['shards'], 'shard')} with {counted(status['replicas'], 'replica')}"
+    return [
+        f"{join_names(empty)} {'holds' if len(empty) == 1 else 'hold'} nothing, because the cluster has only {size}: "
+        f"`zkv admin set --replicas {max(status['replicas'] + 1, min(3, len(staying)))}` keeps the data on more nodes"
+    ]
 
 
 def _describe_missing(node: Mapping[str, Any]) -> str:

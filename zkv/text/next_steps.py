@@ -58,6 +58,8 @@ def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
         yield f"wait until the nodes have replayed their WALs; {_WATCH}"
     elif status.get("diverged"):
         yield _diverged_step(status, status["diverged"])
+    elif status["recovery"] and status.get("copied_nodes"):
+        yield from _copied_node_steps(status, status["copied_nodes"])
     elif status.get("unheard"):
         yield _unheard_step(status)
     elif shown_health(status) == "starting":
@@ -82,7 +84,7 @@ def _shard_steps(status: Mapping[str, Any]) -> Iterator[str]:
 def _repair_steps(status: Mapping[str, Any]) -> Iterator[str]:
     health = status["health"]
     explained = {*status["reading"], *status["starting_nodes"], *(stall["node"] for stall in stalls_in(status))}
-    explained.update(status.get("diverged", ()))
+    explained.update(status.get("diverged", ()), status.get("copied_nodes", ()))
     awaited = sorted({node["name"] for node in status.get("stopped_nodes", ())} - explained)
     explained.update(awaited)
     explained.update(node["name"] for node in status["nodes"] if "absence" in node)
@@ -94,6 +96,8 @@ def _repair_steps(status: Mapping[str, Any]) -> Iterator[str]:
     if health == "healing" and awaited:
         name = _argument(awaited)
         yield f"start {', '.join(awaited)}{_restart_hint(status, name)}, or end the wait with `zkv admin rebalance`"
+    elif health == "healing" and status.get("is_adding_replicas"):
+        yield f"wait while the new replicas are filled; {_WATCH}"
     elif health == "healing":
         yield f"wait while the cluster repairs itself; {_WATCH}"
     if status["withheld_shards"]:
@@ -106,6 +110,19 @@ def _repair_steps(status: Mapping[str, Any]) -> Iterator[str]:
             f"writes are REFUSED until {status['min_in_sync']} nodes have each shard; to accept them with fewer "
             f"copies, run `zkv admin set --min-in-sync {up}`"
         )
+
+
+def _copied_node_steps(status: Mapping[str, Any], names: list[str]) -> Iterator[str]:
+    """Yield how to continue from copied directories while the manager waits for their originals."""
+    from zkv.core.manager.event_log import join_names
+
+    stopped = absent_disks(status)
+    if stopped:
+        yield f"start {join_names(stopped)}{_restart_hint(status, _argument(stopped))}, whose data may be newer"
+    yield (
+        f"if the original directories will never be used again, stop {join_names(names)}, run `zkv admin recover DIR` "
+        "on each copy, and restart the nodes on the copies. Otherwise restart them on the originals"
+    )
 
 
 def _unheard_step(status: Mapping[str, Any]) -> str:
@@ -192,7 +209,7 @@ def _adoption_steps(status: Mapping[str, Any], stopped: list[str]) -> Iterator[s
     from zkv.core.manager.event_log import join_names
     from zkv.core.manager.shards.lost_shards import describe_awaited
 
-    awaited = {node["name"] for node in status["awaited"]}
+    awaited = {node["name"] for node in status["awaited"]}.difference(status.get("copied_nodes", ()))
     if awaited:
         yield describe_awaited(awaited)
     stopped = [name for name in stopped if name not in awaited]

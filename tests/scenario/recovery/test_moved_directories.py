@@ -1,5 +1,8 @@
 """A node on a copied directory claims what it has received there, and only reports what it inherited (SAFETY 36)."""
 
+import re
+from dataclasses import replace
+
 import pytest
 
 from tests.scenario.recovery.clusters import LARGE, NEW, OLD, SLOW_BACKFILL, Cluster
@@ -175,4 +178,24 @@ def test_directory_can_be_adopted_after_a_start_and_keeps_its_age():
     cluster.restart("server1", is_adopted=True)
     assert cluster.nodes["server1"].core.wal.recovered.disk_age.version == version
     assert cluster.until(cluster.is_healthy)
+    assert cluster.read() == OLD
+
+
+@pytest.mark.parametrize("state", ["kept", "copied", "lost"])
+def test_status_of_restored_directories_names_the_copies_and_a_remedy_that_works(state):
+    cluster = Movable(nodes=2)
+    names = ["server1", "server2"]
+    cluster.crash_manager()
+    cluster.move(*names)
+    stored = {"kept": cluster.durable, "copied": replace(cluster.durable, is_doubtful=True), "lost": None}
+    cluster.restart_manager_on(stored[state])
+    cluster.advance(20_000)
+    status = cluster.status()
+    assert status["copied_nodes"] == names
+    assert not [step for step in next_steps(status) if re.search(r"do: (start|restart|bring)|declare-dead", step)]
+    check_wording("\n".join([status["recovery"] or "", *next_steps(status)]))
+    for name in names:
+        cluster.restart(name, is_adopted=True)
+    assert cluster.until(cluster.is_healthy)
+    assert "copied_nodes" not in cluster.status()
     assert cluster.read() == OLD

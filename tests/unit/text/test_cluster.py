@@ -282,3 +282,18 @@ def test_long_map_version_is_abbreviated_except_in_json() -> None:
     assert map_json(shard_map)["map_version"] == 260542222012906
     assert headline(status(map_version=260542222012907)).endswith("map version …012907, zkv 0.8.0")
     assert headline(status(map_version=999_999)).endswith("map version 999999, zkv 0.8.0")
+
+
+def test_status_names_the_command_that_uses_empty_nodes() -> None:
+    nodes = node("server1", 1, 0), node("server2", 0, 0), node("server3", 0, 0)
+    (line,) = remarks(status(*nodes, shards=1, replicas=1))
+    assert line.startswith("server2, server3 ")
+    assert "`zkv admin set --replicas 3`" in line
+    assert not remarks(status(*nodes, shards=16, replicas=1))  # the scheduler is about to fill them
+
+
+def test_status_explains_a_rising_number_of_replicas() -> None:
+    text = status_text(status(*TWO, health="healing", short_shards=6, is_adding_replicas=True))
+    assert "being raised to 2" in text
+    assert "under-replicated" not in text
+    assert "repairs" not in text

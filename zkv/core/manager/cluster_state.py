@@ -30,6 +30,7 @@ from zkv.core.manager.shards.moves import SpecialMembers
 from zkv.core.manager.shards.planned_stops import PlannedStops
 from zkv.core.manager.shards.primary_reports import PrimaryReports
 from zkv.core.manager.shards.scheduler import ClusterView
+from zkv.core.manager.shards.stale_offers import describe_copied
 from zkv.core.manager.state.diverged_nodes import DivergedNodes
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS, MapRecovery
 from zkv.core.manager.state.timer_change import TimerChange
@@ -316,6 +317,14 @@ class ClusterState:
         if report.health == "healthy" and self.clock.is_forgotten:
             return report._replace(health="healing")  # the nodes refuse every call that needs the time
         return report
+
+    def describe_wait(self, *, is_starting: bool = False) -> str | None:
+        """Like `MapRecovery.describe_wait`, but do not ask for nodes that run on copies of their directories."""
+        waiting = self.recovery.describe_wait(self.roster.members, is_starting=is_starting)
+        if waiting is None:
+            return None
+        copied = self.losses.stale_offers.copied_nodes(self.map, self.roster.members)
+        return describe_copied(copied) if copied else waiting
 
     def estimate_cluster_ms(self) -> int:
         """Return cluster time, or its estimate from the wall clock while it is unknown. It is only for display."""

@@ -403,7 +403,7 @@ class Manager:
         stopped = state.losses.lost.stopped_holders(state.map, state.reports.maybe_backfilled)
         now = TimeAndDate(state.clock.at(state.now_ms), self.log.wall_ms)
         health = state.health()
-        waiting = state.recovery.describe_wait(members, is_starting=health.starting > 0)
+        waiting = state.describe_wait(is_starting=health.starting > 0)
         diverged = state.diverged.names(roster.awake_ms, settled=True)
         if waiting and diverged:
             waiting = describe_diverged(diverged)
@@ -423,6 +423,8 @@ class Manager:
             "stopped_nodes": state.stops.status(),
             "reset_waits_for": sorted({members[boot].name for boots in stopped.values() for boot in boots}),
             "adopted_ms": self.log.last_ms.get("adopted"),
+            "is_adding_replicas": state.settings.next_min_in_sync is not None,
+            "copied_nodes": state.losses.stale_offers.copied_nodes(state.map, members),
             "stale_copies": stale_copies(state),
             "offering": sorted(
                 {name for shard in state.losses.lost.since_ms for name in state.losses.offers_for(state.map, shard)}

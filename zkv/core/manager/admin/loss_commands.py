@@ -61,7 +61,7 @@ def _adopt(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     requested = _lost_shards(state, args, "adopt")
     name = args.get("name")
     roster = state.roster
-    waiting = state.recovery.describe_wait(roster.members)
+    waiting = state.describe_wait()
     if waiting:
         raise CommandRefused(f"cannot adopt shards yet: {waiting}")
     reading = sorted(state.losses.disk_rejoin.reading(roster.awake_ms))

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from zkv.core.epochs import epoch_after_backup
+from zkv.core.manager.event_log import join_names
 from zkv.core.manager.shards.reconfigure import next_entry
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import CopyReport
@@ -77,9 +78,29 @@ class StaleOffers:
         living = (boot for boot in self._reports if boot in members and members[boot].state != DEAD)
         return [boot for boot in living if not self._reports[boot].copies.keys().isdisjoint(shards)]
 
+    def copied_nodes(self, map: ShardMap, members: Mapping[int, Member]) -> list[str]:
+        """Return the names of the running nodes that have a lost shard in a copy of a replica's directory."""
+        up = {boot for boot, member in members.items() if member.state == UP}
+        names = set()
+        for boot in up.intersection(self._reports):
+            for copy in self._reports[boot].copies.values():
+                replicas = map.shards[copy.shard].replicas if copy.shard < len(map.shards) else ()
+                if copy.is_restored and copy.holder in replicas and up.isdisjoint(replicas):
+                    names.add(members[boot].name)
+        return sorted(names)
+
     def is_current(self, boot: int, map: ShardMap) -> bool:
         """Return whether a node knew which shards are lost when it reported. It discards no copy of those."""
         return boot not in self._reports or self._reports[boot].map_version >= min(self.last_loss, map.version)
+
+
+def describe_copied(names: Sequence[str]) -> str:
+    """Return a message that names the nodes whose copied directories keep a starting manager waiting."""
+    who = "runs on a COPY of its data directory" if len(names) == 1 else "run on COPIES of their data directories"
+    return (
+        f"{join_names(names)} {who}. A copy may be older than its original, so it is served only after "
+        "zkv admin recover DIR has confirmed it"
+    )
 
 
 def adopted_entry(
