@@ -187,7 +187,7 @@ def test_restarted_manager_and_added_node_are_reachable(container):
     container.start("--bind=0.0.0.0", "--insecure", "--no-manager-restart")
     container.launch("kill", "manager")
     container.launch("restart", "manager")
-    container.launch("add")
+    container.launch("add", "--wait")  # otherwise it returns when the node listens, which may be before it has joined
     with on_host(container, 5550, *range(5560, 5566)), AdminLink(PUBLISHED, WAIT_S) as link:
         assert len(link.timings(link.status())) == 3
 
