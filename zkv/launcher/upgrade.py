@@ -61,7 +61,7 @@ class RollingUpgrade:
         self._await_health()
         status = self._await_versions()
         _check_releases(status)
-        versions = {standby["version"] for standby in self._link.standbys(status)} | {status["version"]}
+        versions = {standby["version"] for standby in self._link.standbys(status).running} | {status["version"]}
         if force or versions != {__version__}:
             self._restart_managers()
         status = self._await_versions()

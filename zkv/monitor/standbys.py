@@ -34,5 +34,5 @@ class StandbyMonitor:
             while True:
                 status = self._observer.view.status
                 with suppress(ZkvError):
-                    self.lacks_standby = "leader" in status and not link.standbys(status)
+                    self.lacks_standby = "leader" in status and not link.standbys(status).running
                 time.sleep(POLL_S)

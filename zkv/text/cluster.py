@@ -85,6 +85,7 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
         lines.append(describe_diverged(status["diverged"]))
     if "leader" in status:
         lines.append(f"leading manager: {status['leader']}")
+        lines += _standbys(status)
     problems = [f"{name} is replaying its WAL: {100 * part:.0f} %" for name, part in sorted(status["reading"].items())]
     problems += [node["reason"] for node in status["unreachable"][:REASONS_SHOWN]]
     problems += _blocked_ports(status)
@@ -128,6 +129,15 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
     if status["layout"]:
         lines += _placement_file(status["layout"])
     return lines
+
+
+def _standbys(status: Mapping[str, Any]) -> list[str]:
+    """Return a line for each standby manager, if they have been asked."""
+    if "standbys" not in status:
+        return []
+    lines = [f"standby manager: {standby['endpoint']}" for standby in status["standbys"]]
+    lines += [f"standby manager: {endpoint} is MISSING" for endpoint in status.get("missing_standbys", ())]
+    return lines or ["standby manager: none"]
 
 
 def _weaknesses(status: Mapping[str, Any]) -> list[str]:

@@ -29,12 +29,17 @@ _WATCH: Final = "`zkv status --watch` shows the progress"
 
 
 def next_steps(status: Mapping[str, Any]) -> list[str]:
-    """Return at least one line of advice, or none if the cluster is healthy and no node is missing."""
+    """Return at least one line of advice, or none if the cluster is healthy and no node or standby is missing."""
     if status["health"] == "healthy":
-        return [f"what to do: {step}" for step in _missing_node_steps(status)]
-    steps = [*stall_steps(status), *_disk_steps(status), *_shard_steps(status), *_memory_steps(status)] or [
-        "look for the cause in `zkv admin events`"
-    ]
+        steps = [*_missing_node_steps(status)]
+    else:
+        steps = [*stall_steps(status), *_disk_steps(status), *_shard_steps(status), *_memory_steps(status)]
+        steps = steps or ["look for the cause in `zkv admin events`"]
+    if status.get("missing_standbys"):
+        steps.append(
+            f"start the missing standby managers{_restart_hint(status)}; if you have retired them, list only the "
+            "others in ZKV_MANAGER"
+        )
     return [f"what to do: {step}" for step in steps]
 
 

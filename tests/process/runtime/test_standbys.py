@@ -19,6 +19,7 @@ from tests.support.services import QUICK_ETCD, missing, start_etcd
 from tests.support.standby_trial import FAULTS, Cluster, depose
 from zkv import Client, __version__
 from zkv.core.manager.state.election import HEAD
+from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.manager.stores import etcd_client
 from zkv.runtime.manager.stores.etcd import Etcd
 from zkv.runtime.manager.stores.interface import StoreUnavailable
@@ -34,6 +35,7 @@ def test_standby_takes_over_after_each_kind_of_leader_failure(namespaces: Any, m
         assert {listed["endpoint"]: listed["version"] for listed in status["standbys"]} == dict.fromkeys(
             set(cluster.endpoints.values()) - {status["leader"]}, __version__
         )
+        assert status["missing_standbys"] == []
         with loaded(standby, 1, pace_s=0.01) as load:  # one address is enough
             cluster.etcd[0].kill()
             for fault in FAULTS:
@@ -52,6 +54,21 @@ def test_standby_takes_over_after_each_kind_of_leader_failure(namespaces: Any, m
             new.put("still", "served")
         cluster.etcd[1].send_signal(signal.SIGCONT)
         cluster.settle()
+
+
+def test_status_names_a_missing_standby_without_waiting_for_it(namespaces: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr("zkv.runtime.client.admin_link._STANDBYS_S", 3600)
+    with Cluster(shards=16) as cluster:
+        leader = cluster.leader()
+        dead, living = (name for name in cluster.endpoints if name != leader)
+        cluster.strike(dead, "killed")
+        cluster.processes[dead].wait()
+        retired = f"{cluster.endpoints[leader]},{cluster.endpoints[living]}"
+        for managers, silent in ((cluster.managers, [dead]), (cluster.endpoints[leader], [dead]), (retired, [])):
+            with AdminLink(managers, WAIT_S) as link:
+                standbys = link.standbys(link.status())
+            assert standbys.running == [{"endpoint": cluster.endpoints[living], "version": __version__}]
+            assert standbys.missing == [cluster.endpoints[name] for name in silent]
 
 
 @pytest.mark.slow

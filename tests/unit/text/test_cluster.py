@@ -297,3 +297,12 @@ def test_status_explains_a_rising_number_of_replicas() -> None:
     assert "being raised to 2" in text
     assert "under-replicated" not in text
     assert "repairs" not in text
+
+
+def test_status_lists_running_and_missing_standbys() -> None:
+    elected = status(*TWO, leader="tcp://x:1", standbys=[{"endpoint": "tcp://y:1", "version": "0.8.0"}])
+    assert remarks(elected)[1:] == ["standby manager: tcp://y:1"]
+    assert remarks(elected | {"standbys": []})[1:] == ["standby manager: none"]
+    *_, missing, step = remarks(elected | {"missing_standbys": ["tcp://z:1"]})
+    assert "tcp://z:1 is MISSING" in missing
+    assert step.startswith("what to do")

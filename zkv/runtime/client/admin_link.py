@@ -13,7 +13,7 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, NamedTuple, Self, TypeVar
 
 import zmq
 
@@ -31,6 +31,7 @@ from zkv.core.protocol.messages import (
     ClientHello,
     Dead,
     DeadAck,
+    Leader,
     LeaderPull,
     MapPull,
     Refused,
@@ -42,7 +43,7 @@ from zkv.core.protocol.messages import (
     encode,
     read,
 )
-from zkv.core.settings import ClusterSettings
+from zkv.core.settings import ClusterSettings, managers_in
 from zkv.core.shardmap import DEAD, ShardMap
 from zkv.errors import (
     AccessDenied,
@@ -62,6 +63,7 @@ from zkv.runtime.transport import address_selection, sockets
 from zkv.runtime.transport.diagnose import Full, diagnose
 from zkv.runtime.transport.links import Links
 from zkv.runtime.transport.secret import MEMBER, Keyring, Secret, SecretSource
+from zkv.runtime.workers import start_job
 
 T = TypeVar("T")
 M = TypeVar("M", bound=tuple[Any, ...])
@@ -85,6 +87,15 @@ _RETRY_S: Final = 0.1
 
 class AdminRefused(UsageError):
     """The manager refused the request. The message says why, and what to do instead."""
+
+
+class Standbys(NamedTuple):
+    """The managers other than the leader."""
+
+    running: list[dict[str, str]]
+    """The "endpoint" and the "version" of each standby that replies."""
+    missing: list[str]
+    """The endpoints of those that do not."""
 
 
 def with_retries(ask: Callable[[], T]) -> T:
@@ -184,33 +195,57 @@ class AdminLink:
         replies = self._request_each(endpoints, requests, (wire.STATUS,), wait_s)
         return {f"{boot:016x}": _parse(partial(read, Status), reply).report for boot, reply in replies.items()}
 
-    def standbys(self, status: dict[str, Any]) -> list[dict[str, str]]:
-        """Return {"endpoint", "version"} for each standby manager that replies. Raises the same errors as `status`."""
+    def standbys(self, status: dict[str, Any]) -> Standbys:
+        """Ask the managers other than the leader in `status`. Raises ProtocolError."""
         if "leader" not in status:
-            return []
-        # The leader's reply lists all managers. `Links` consumes that reply and records the list.
-        self._current_links().send(MANAGER, encode(LeaderPull(), 0, random_id(), 0, 0))
-        self.status()
-        others = [
-            endpoint
-            for endpoint in self._links.leaders.known
-            if endpoint not in (status["leader"], self._links.leaders.current)
+            return Standbys([], [])
+        configured = managers_in(self._endpoint)
+        leader = self._links.leaders.current
+        others = set(configured)
+        for reply in self._ask_all({random_id(): leader}, LeaderPull(), wire.LEADER, self._timeout_s).values():
+            others.update(_parse(partial(read, Leader), reply).managers)
+        others -= {status["leader"], leader}
+        # A manager may be known under several addresses. Its boot id identifies it, and a configured address names it.
+        endpoints = {random_id(): endpoint for endpoint in sorted(others, key=lambda name: name not in configured)}
+        roles = self._ask_all(endpoints, LeaderPull(), wire.LEADER, _STANDBYS_S)
+        addresses: dict[int, int] = {}
+        for address in endpoints:
+            if address in roles and not _parse(partial(read, Leader), roles[address]).leads:
+                addresses.setdefault(wire.decode_header(roles[address]).sender, address)
+        standbys = {address: endpoints[address] for address in addresses.values()}
+        replies = self._ask_all(standbys, VersionPull(), wire.VERSION, _STANDBYS_S)
+        running = [
+            {"endpoint": standbys[address], "version": _parse(partial(read, Version), reply).version}
+            for address, reply in replies.items()
         ]
-        endpoints = {random_id(): endpoint for endpoint in sorted(others)}
-        requests = dict.fromkeys(endpoints, encode(VersionPull(), 0, 0, 0, 0))
-        replies = self._request_each(endpoints, requests, (wire.VERSION,), _STANDBYS_S)
-        return [
-            {"endpoint": endpoint, "version": _parse(partial(read, Version), replies[address]).version}
-            for address, endpoint in endpoints.items()
-            if address in replies
-        ]
+        silent = {endpoint for address, endpoint in endpoints.items() if address not in roles}
+        if len(configured) > 1:  # the leader also lists the managers that an operator has retired
+            silent.intersection_update(configured)
+        return Standbys(sorted(running, key=lambda standby: standby["endpoint"]), sorted(silent))
+
+    def _ask_all(
+        self, endpoints: dict[int, str], request: tuple[Any, ...], kind: int, wait_s: float
+    ) -> dict[int, bytes]:
+        """Like `_request_each`, with one request for all. It does not wait for ports that refuse connections."""
+        requests = dict.fromkeys(endpoints, encode(request, 0, 0, 0, 0))
+        return self._request_each(endpoints, requests, (kind,), wait_s, probes=True)
 
     def _request_each(
-        self, endpoints: dict[int, str], requests: dict[int, bytes], kinds: Container[int | None], wait_s: float
+        self,
+        endpoints: dict[int, str],
+        requests: dict[int, bytes],
+        kinds: Container[int | None],
+        wait_s: float,
+        *,
+        probes: bool = False,
     ) -> dict[int, bytes]:
-        """Send each process its request once, and return the replies of the given kinds that arrive in time."""
+        """Send each process its request once, and return the replies of the given kinds that arrive in time.
+
+        With `probes`, the wait for a process ends when its port turns out to refuse connections.
+        """
         links = self._current_links()
         deadline = now_s() + wait_s
+        probe_at = now_s() + _PROBE_S if probes else deadline
         # Close the unconnected links too: ZeroMQ never retries after a rejected handshake.
         links.keep_only(endpoints.keys() - dict(links.unconnected()))
         for address, endpoint in endpoints.items():
@@ -218,13 +253,18 @@ class AdminLink:
                 links.open(address, endpoint)
                 links.send(address, requests[address])
         found: dict[int, bytes] = {}
-        while len(found) < len(endpoints):
-            left_s = deadline - now_s()
-            if left_s <= 0:
+        closed: list[int] = []
+        while endpoints.keys() - found.keys() - set(closed):
+            now = now_s()
+            if now >= deadline:
                 break
+            if now >= probe_at:
+                probe_at = deadline
+                for address in endpoints.keys() & dict(links.unconnected()):
+                    start_job(partial(_record_if_closed, endpoints[address], address, closed))
             replies: list[tuple[Address, bytes]] = []
             links.refresh_addresses()
-            links.drain(links.poller.poll(_ms(min(left_s, _PROBE_S))), replies)
+            links.drain(links.poller.poll(_ms(min(deadline - now, _PROBE_S))), replies)
             found |= {
                 source: reply
                 for source, reply in replies
@@ -557,6 +597,16 @@ class AdminLink:
         if code != wire.NO_STATE:
             raise ProtocolError(f"the manager at {self._endpoint} refused the request: {text}")
         return text
+
+
+def _record_if_closed(endpoint: str, address: int, closed: list[int]) -> None:
+    """Append `address` to `closed` if nothing can listen at `endpoint`. This blocks, so it runs in another thread."""
+    try:
+        address_selection.open_connection(endpoint).close()
+    except TimeoutError:
+        return
+    except OSError:
+        closed.append(address)
 
 
 def _kind_for(target: int, frame: bytes) -> int | None:
