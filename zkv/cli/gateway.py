@@ -21,6 +21,8 @@ from zkv.errors import SettingError
 from zkv.launcher.services import GATEWAY_PORT, gateway_url
 from zkv.launcher.spec import HOLD_MODES
 from zkv.migrations.launchers import current_gateway_arguments
+from zkv.runtime.health.check import HEALTHY
+from zkv.runtime.health.report import HealthReporter, report_from_loop
 from zkv.runtime.signals import hangup_means_exit
 
 if TYPE_CHECKING:
@@ -176,8 +178,8 @@ def main(
                 os.write(ready_fd, f"{url}\n".encode())
 
         tune_garbage_collector()
-        with asyncio.Runner(loop_factory=_new_loop) as runner:
-            runner.run(_serve(gateway, announce))
+        with asyncio.Runner(loop_factory=_new_loop) as runner, HealthReporter() as health:
+            runner.run(_serve(gateway, announce, health))
 
 
 def _describe_unused(location: Location) -> Iterator[str]:
@@ -208,7 +210,11 @@ def _new_loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
-async def _serve(gateway: Gateway, announce: Callable[[], None]) -> None:
+def _health_of(gateway: Gateway) -> str:
+    return HEALTHY if gateway.discovery.done() else "the gateway has not reached its cluster yet"
+
+
+async def _serve(gateway: Gateway, announce: Callable[[], None], health: HealthReporter) -> None:
     """Run the gateway until a signal arrives, or until its cluster turns out to be unsuitable."""
     import asyncio
 
@@ -220,6 +226,7 @@ async def _serve(gateway: Gateway, announce: Callable[[], None]) -> None:
     try:
         async with gateway:
             announce()
+            report_from_loop(health, loop.call_later, lambda: _health_of(gateway))
             stopped = asyncio.create_task(stop.wait())
             await asyncio.wait([stopped, gateway.discovery], return_when=asyncio.FIRST_COMPLETED)
             if gateway.discovery.done():

@@ -24,6 +24,7 @@ from typing import Any
 
 from zkv.launcher.loop import Loop
 from zkv.migrations.launchers import FORMER_AGENT
+from zkv.runtime.health.report import variables_for_child
 from zkv.runtime.inspection import arguments_of
 from zkv.runtime.interpreter import python_command, with_search_path
 from zkv.runtime.parent_process import LOG_FILE_ENV, PARENT_PID_ENV
@@ -136,6 +137,8 @@ class Child(Process):
         variables = child_environment() | dict(environment or {}) | {LOG_FILE_ENV: log.name}
         if persistent:
             variables[PARENT_PID_ENV] = ""
+        else:
+            variables |= variables_for_child(name)
         self._ready_fd, ready_write = os.pipe()
         try:
             with log.open("ab") as output:

@@ -53,6 +53,8 @@ from zkv.launcher.shutdown import Shutdown
 from zkv.launcher.spec import BACKUP, DISK, MANAGER, RESIZE, WRITES, ClusterSpec, NodeTraits
 from zkv.launcher.start_wait import StartWait
 from zkv.launcher.start_watch import StartWatch
+from zkv.runtime.health.check import HEALTHY
+from zkv.runtime.health.report import HealthReporter, health_of_child, report_from_loop
 from zkv.runtime.signals import hangup_means_exit
 from zkv.text.start_progress import StartProgress
 
@@ -176,12 +178,14 @@ class Supervisor(ABC):
         parent_pid: int | None = None,
         on_progress: Callable[[str], None] = lambda _: None,
         printer: LogPrinter | None = None,
+        health: HealthReporter | None = None,
     ) -> None:
         """Start the cluster, supervise it until it is told to stop, and stop it.
 
         If these arguments are given, the launcher also stops when `parent_fd` reaches end of file, or when `parent_pid`
-        is no longer its parent. `on_progress` receives lines of text during a long start, and `printer` prints
-        the logs. Raises LaunchError if the cluster could not be started; no process is left running then.
+        is no longer its parent. `on_progress` receives lines of text during a long start, `printer` prints the
+        logs, and `health` receives the cluster's health. Raises LaunchError if the cluster could not be started; no
+        process is left running then.
         """
         os.umask(0o077)  # this process is only the launcher, and all its children inherit the mask
         self._start_watch.progress = StartProgress(on_progress, time.monotonic())
@@ -223,6 +227,8 @@ class Supervisor(ABC):
             self._repair(control)
             self._start_watch.wait = self._new_wait()
             self._start_watch.check_time()
+            if health is not None:
+                report_from_loop(health, self._loop.call_later, self._health)
             while not self._finished():
                 self._print_logs(printer)
                 self._loop.run_once()
@@ -262,6 +268,18 @@ class Supervisor(ABC):
     def lacks_data(self) -> bool:
         """Whether the start does not wait for some shards, because no node has their current data."""
         return self._start_watch.lacks_data
+
+    def _health(self) -> str:
+        """Return the health of the cluster. The manager's report covers the nodes, since it needs all keys served."""
+        if self.phase != "running":
+            return f"the cluster is {self.phase}"
+        managers = [manager.name for manager in self._managers() if isinstance(manager, Child)]
+        services = [name for name in self._services.started if name != BACKUP]
+        for name in (*managers, *services):
+            health = health_of_child(name)
+            if health != HEALTHY:
+                return f"{name}: {health}"
+        return HEALTHY
 
     def _finished(self) -> bool:
         return self.phase == "stopping" and not any(child.up for child in self.children())

@@ -9,6 +9,7 @@ time.
     client/         connections of clients and admin tools
     transport/      sockets, authentication and name resolution, shared by all processes
     files/          atomic writes, file locks and format versions
+    health/         the health that a process reports to its container's engine
     logs/           the levels and formats of logs
     library_keys    the keys of other libraries that may exceed quotas, or are never evicted
     clock           the monotonic clock for leases and deadlines

@@ -22,6 +22,8 @@ from zkv.client.queues.job import JobSource
 from zkv.client.streams.groups import AsyncGroup
 from zkv.errors import LockLost, OutOfMemory, TimedOut, Unavailable
 from zkv.runtime.clock import now_s
+from zkv.runtime.health.check import HEALTHY
+from zkv.runtime.health.report import HealthReporter, report_from_loop
 from zkv.runtime.signals import hangup_means_exit
 from zkv.worker.failures import CRASHED
 from zkv.worker.logs import log_with_traceback
@@ -65,6 +67,7 @@ class Supervisor:
         """The holders whose jobs wait for a child."""
         self._may_exit = asyncio.Event()
         self._is_stopping = False
+        self._health = "the worker is waiting for its cluster, or loading its function"
         self._signalled_s = math.inf
         self._error: BaseException | None = None
         self._busy_until_s = -math.inf
@@ -77,6 +80,7 @@ class Supervisor:
             loop.add_signal_handler(number, self._on_signal)
         loop.add_signal_handler(signal.SIGHUP, self._stop if hangup_means_exit() else lambda: None)
         async with AsyncExitStack() as resources:
+            report_from_loop(resources.enter_context(HealthReporter()), loop.call_later, lambda: self._health)
             self._spawn(self._start(resources))
             await self._may_exit.wait()
         for number in (signal.SIGTERM, signal.SIGINT):  # a late signal must not change the exit status
@@ -102,6 +106,7 @@ class Supervisor:
         self._pool = Pool(options, url, self._fail)
         resources.push_async_callback(self._pool.close)
         await self._pool.start()
+        self._health = HEALTHY
         for source in options.sources:
             self._spawn(self._take_jobs(source))
         series = None if self._schedule is None else Series(kv, options.sources[0].name, self._schedule)

@@ -26,6 +26,7 @@ from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.fixed_ports import PORT_OPTIONS
 from zkv.launcher.ports import parse_bind
 from zkv.launcher.spec import RESIZE, WRITES, Autoscale, ClusterSpec, web_flags
+from zkv.runtime.health.report import HealthReporter
 from zkv.runtime.logs.options import LogOptions
 
 
@@ -222,7 +223,8 @@ def _run_in_foreground(spec: ClusterSpec, ready: Callable[[dict[str, Any]], None
     from zkv.launcher.factory import create_supervisor
 
     say = (lambda _: None) if spec.logs.is_json else echo
-    create_supervisor(spec, on_ready=ready, say=say).run(on_progress=_show_progress)
+    with HealthReporter() as health:
+        create_supervisor(spec, on_ready=ready, say=say).run(on_progress=_show_progress, health=health)
 
 
 def _run_and_print_logs(spec: ClusterSpec, ready: Callable[[dict[str, Any]], None]) -> None:
@@ -231,8 +233,9 @@ def _run_and_print_logs(spec: ClusterSpec, ready: Callable[[dict[str, Any]], Non
     from zkv.launcher.log_printer import LogPrinter
 
     printer = LogPrinter(RunDir(Path(spec.run_dir)), spec.logs)
-    with rewritten_output(lambda text, _: printer.say(text)):
-        create_supervisor(spec, on_ready=ready, say=lambda _: None).run(on_progress=echo, printer=printer)
+    with rewritten_output(lambda text, _: printer.say(text)), HealthReporter() as health:
+        supervisor = create_supervisor(spec, on_ready=ready, say=lambda _: None)
+        supervisor.run(on_progress=echo, printer=printer, health=health)
 
 
 def _parse_autoscale(text: str | None, times: dict[str, float]) -> Autoscale | None:

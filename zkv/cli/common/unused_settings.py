@@ -27,7 +27,7 @@ def _variables(names: str) -> frozenset[str]:
     return frozenset(f"ZKV_{name}" for name in names.split())
 
 
-GENERAL: Final = _variables("BOOT_ID CUTS_FD CUTS_FILE DEBUG LOCK_TOKEN PARENT_PID RUN_DIR")
+GENERAL: Final = _variables("BOOT_ID CUTS_FD CUTS_FILE DEBUG HEALTH_FILE LOCK_TOKEN PARENT_PID RUN_DIR")
 """The variables that are not settings of a server."""
 KNOWN: Final = GENERAL.union(
     (

@@ -22,6 +22,8 @@ from zkv.monitor.web.faults import FaultActions
 from zkv.monitor.web.metrics import Metrics
 from zkv.monitor.web.page import DashboardPage
 from zkv.monitor.web.queue_metrics import QueueMetrics
+from zkv.runtime.health.check import HEALTHY
+from zkv.runtime.health.report import REPORT_MS, HealthReporter
 from zkv.runtime.logs.process import remove_library_handlers
 
 _ICON: Final = (
@@ -70,14 +72,22 @@ def serve(
     remove_library_handlers()
     for poller in (observer, queues, standbys):
         threading.Thread(target=_run_observer, args=(poller,), daemon=True).start()
+    health = HealthReporter()
+
+    async def report_health() -> None:
+        health.report(HEALTHY)
+
     config = uvicorn.Config(
         with_access_control(app, access),
         log_config=None,
         log_level=max(logging.root.level, logging.WARNING),
         timeout_graceful_shutdown=1,
         limit_concurrency=500,
+        callback_notify=report_health,
+        timeout_notify=REPORT_MS // 1000,
     )
-    uvicorn.Server(config).run([listener])
+    with health:
+        uvicorn.Server(config).run([listener])
 
 
 def _run_observer(observer: Observer | QueueMonitor | StandbyMonitor) -> None:

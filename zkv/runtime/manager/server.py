@@ -28,6 +28,8 @@ from zkv.core.users import UserTable
 from zkv.errors import SettingError
 from zkv.runtime.clock import now_ms
 from zkv.runtime.descriptors import occupy_standard_streams, raise_limit
+from zkv.runtime.health.check import HEALTHY
+from zkv.runtime.health.report import HealthReporter
 from zkv.runtime.logs.process import lifecycle
 from zkv.runtime.manager.conversion import Conversion
 from zkv.runtime.manager.disk_full_responder import refuse_requests
@@ -63,7 +65,7 @@ def run(config: ManagerConfig) -> None:
     """
     raise_limit()
     occupy_standard_streams()
-    with Termination() as termination:
+    with Termination() as termination, HealthReporter() as health:
         pause_s = WRITE_RETRY_S
         given = GivenSettings(config)
         is_started_by_hand = config.ready_fd is None  # a launcher passes it to every child
@@ -73,7 +75,7 @@ def run(config: ManagerConfig) -> None:
                 server = _ManagerServer(config, given, is_started_by_hand=is_started_by_hand)
                 config = replace(config, bind=server.endpoint, ready_fd=None)
                 with logging_in_background():
-                    server.serve(termination)
+                    server.serve(termination, health)
             except StateUnwritable as error:
                 trouble = str(error)
             else:
@@ -83,6 +85,7 @@ def run(config: ManagerConfig) -> None:
                     server.close()
             logger.error("%s: the shard map cannot change until disk space is freed", trouble)
             why = f"{trouble}: free disk space there; nodes keep serving in the meantime"
+            health.report(trouble)
             refuse_requests(config, why, termination, pause_s)
             pause_s = doubled(pause_s, WRITE_RETRY_MAX_S)
 
@@ -173,7 +176,7 @@ class _ManagerServer:
         manager.is_started_by_hand = self._is_started_by_hand
         return manager
 
-    def serve(self, termination: Termination) -> None:
+    def serve(self, termination: Termination, health: HealthReporter) -> None:
         """Run the event loop until a signal arrives or the launcher exits."""
         ownership = self._ownership
         listeners = self._listeners
@@ -184,7 +187,7 @@ class _ManagerServer:
             if self._probes.has_results:
                 timeout_ms = 0.0
             else:
-                due_ms = min(ownership.core.next_wake_ms, listeners.connections.due_ms)
+                due_ms = min(ownership.core.next_wake_ms, listeners.connections.due_ms, health.due_ms)
                 timeout_ms = max(0.0, due_ms - now)
             ready = self._wait(ownership, termination.fd, timeout_ms)
             frames: list[tuple[bytes, bytes]] = []
@@ -212,6 +215,8 @@ class _ManagerServer:
                 self._apply_effect(effect, now)
             self._admit_users(ownership.manager)
             self._check_settings(ownership.durable)
+            if now >= health.due_ms:
+                health.report(_health_of(ownership))
         logger.info("manager stopping")
 
     def _check_settings(self, durable: StoredState | None) -> None:
@@ -271,6 +276,21 @@ class _ManagerServer:
         self._context.destroy(linger=0)
         if self._ownership is not None:
             self._ownership.close()
+
+
+def _health_of(ownership: SoleOwnership | ElectedOwnership) -> str:
+    """Return the health of a manager. Programs wait for it, so a leader is healthy only if every key can be written."""
+    if isinstance(ownership, ElectedOwnership) and ownership.core.election.trouble:
+        return ownership.core.election.trouble
+    manager = ownership.manager
+    if manager is None:
+        return HEALTHY  # a standby
+    if not manager.serves_all_shards:
+        return "not every shard is served: see `zkv status`"
+    in_sync = min(len(shard.replicas) for shard in manager.map.shards)
+    if in_sync < manager.settings.min_in_sync:
+        return "some shards have too few replicas for writes: see `zkv status`"
+    return HEALTHY
 
 
 def _check_sole_manager(config: ManagerConfig, stored: StoredState | None) -> None:
