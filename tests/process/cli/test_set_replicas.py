@@ -62,13 +62,13 @@ def test_next_starts_keep_the_replicas_even_if_they_repeat_the_first_options(loc
         wait_for_replicas(cluster, replicas, needed)
         with cluster.client(timeout_s=30) as kv:
             assert kv.count() == len(KEYS)
-        cluster.stop()
+        cluster.close()
 
     cluster = start(nodes=3, replicas=1, shards=4)
     with cluster.client(timeout_s=30) as kv:
         kv.mput(KEYS)
     set_replicas(cluster, 3)
-    cluster.stop()  # possibly before the new replicas are filled
+    cluster.close()  # possibly before the new replicas are filled
     check_and_stop(start(), 3, 2)
     with pytest.warns(RuntimeWarning, match="zkv admin set --replicas 1"):
         check_and_stop(start(nodes=3, replicas=1, shards=8, reshard=True), 3, 2)

@@ -140,7 +140,7 @@ def test_cluster_in_memory_gives_the_same_spec_but_has_a_secret_unless_it_is_tem
 
 def test_start_without_options_resumes_the_stored_spec(tmp_path):
     stored = store_cluster(tmp_path)
-    assert spec_of_command(tmp_path, "") == replace(stored, resumes=True)
+    assert spec_of_command(tmp_path, "") == replace(stored, resumes=True, keeps_replicas=True)
 
 
 @pytest.mark.parametrize("flags", ["--fresh", "--durability none"])

@@ -1,6 +1,7 @@
 """Operator commands, and the status that the manager reports.
 
 - `commands`: the commands of `zkv admin`, such as drain and rebalance.
+- `setting_commands`: the one that changes the settings.
 - `loss_commands`: those that reset lost shards, or adopt stale copies of them.
 - `user_commands`: those that read and change the table of users.
 - `namespace_commands`: those that change the policies of namespaces.

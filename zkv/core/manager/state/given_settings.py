@@ -159,6 +159,8 @@ class GivenSettings:
         }
         if "min_in_sync" in self._config.given and "min_in_sync" not in self._values:
             recorded["min_in_sync"] = self._config.cluster.min_in_sync  # or a restart without --keep would apply it
+        if not self._config.amend and "replicas" in (stored.given or {}):
+            recorded.pop("replicas", None)  # a launcher passes on its inherited number, which nobody has given
         return replace(stored, given={**(stored.given or {}), **recorded})
 
     def _is_first_choice(self, stored: StoredState) -> bool:

@@ -15,13 +15,13 @@ from zkv.core.settings import ClusterSettings, ManagerConfig
 MIB = 2**20
 
 
-def restart(harness, replicas, *, is_variable=False):
-    """Restart the manager with --amend or its variable, and return its number of replicas."""
+def restart(harness, replicas, *, amend=True, is_variable=False):
+    """Restart the manager with this option, and return the number of replicas that it then has."""
     config = ManagerConfig(
         in_memory=True,
         cluster=ClusterSettings(replicas=replicas),
         given=frozenset({"replicas"}),
-        amend=True,
+        amend=amend,
         amends_changes_only=is_variable,
     )
     harness.disk = GivenSettings(config).amendment()(harness.disk)
@@ -38,6 +38,14 @@ def test_rule_74_restart_lowers_the_replicas_only_to_a_new_value(is_variable, ha
         restart(harness, 1, is_variable=is_variable)
     assert harness.admin("set", replicas=3)
     assert [restart(harness, given, is_variable=is_variable) for given in (1, 1, 2, 1)] == [3, 3, 2, 1]
+
+
+def test_rule_74_manager_that_a_launcher_restarts_does_not_make_the_first_number_a_new_one():
+    harness = ManagerHarness(replicas=1, working=True)
+    restart(harness, 1, amend=False)
+    assert harness.admin("set", replicas=3)
+    restart(harness, 3, amend=False)
+    assert restart(harness, 1) == 3
 
 
 def test_rule_74_shard_keeps_a_replica_whose_disk_has_room():
