@@ -30,6 +30,7 @@ from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.files.spec_builder import build_spec
 from zkv.launcher.services import with_password, with_token
 from zkv.launcher.spec import MANAGER, Autoscale, web_flags
+from zkv.runtime.client.discovery import own_run_dirs
 from zkv.runtime.client.isolation import allow
 from zkv.runtime.clock import now_ms
 from zkv.runtime.files.places import expand_home
@@ -240,6 +241,7 @@ class LocalCluster:
         self.launcher_pid: int = launcher.process.pid
         self.manager: str = launcher.status["manager"]["endpoint"]
         allow(self.manager)  # a test may be isolated later, and this cluster may serve many tests
+        own_run_dirs[self.manager] = str(self._run_dir.path)
         self.secret: str = built.spec.secret_file
         self._page_url: str | None = launcher.status.get("web", {}).get("address")
         self.dashboard: str | None = None

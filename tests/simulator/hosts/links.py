@@ -97,6 +97,9 @@ class HostConnection(AsyncConnection):
         self._endpoint.core = self._endpoint.stepped_core = self.core
         current_host().on_dispose.append(self._close_clients)
 
+    def _map_sources(self) -> str:
+        return self.links.managers
+
     def _start_probe(self, peer: int, endpoint: str) -> None:
         self._endpoint.sim.ports.probe_for_client(self._endpoint, peer)
 

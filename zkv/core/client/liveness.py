@@ -1,7 +1,8 @@
 """Determine which peers are still running: the manager until there is a map, and nodes that do not reply.
 
 A node that owes a reply is pinged with HELLO, and reported to the manager if it stays silent (SAFETY 32). Nodes can
-serve without the manager, so if the manager is gone, calls fail only when the nodes are gone too.
+serve without the manager, so if the manager is gone, calls fail only when the nodes are gone too. While the manager
+leaves a request for the map unanswered, the nodes are asked for it in turn (SAFETY 75).
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from zkv.core.client.pending_peers import REPLACED, PendingPeers
 from zkv.core.client.state import ClientState
 from zkv.core.mapsync.follower import Follower
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
-from zkv.core.protocol.messages import Accuse, ClientHello, Hello, MapPull
+from zkv.core.protocol.messages import Accuse, ClientHello, Hello, MapPull, encode
 from zkv.core.shardmap import UP
 
 HELLO_MS: Final = 100.0
@@ -48,6 +49,11 @@ class Liveness:
         """The setting `lease_ms` in the last WELCOME."""
         self.welcomed_ms: float | None = None
         """Arrival time of the last WELCOME."""
+        self.lacks_welcome = False
+        """Whether the client has started from a node, and has not been welcomed by a manager since."""
+        self._node_asked_ms = float("-inf")
+        self._turn = state.client
+        """Selects the node that is asked for the map next. Clients begin with different nodes."""
         self._first_hello_ms: float | None = None
         """Send time of the first HELLO to the manager."""
         self._contact_ms = 0.0
@@ -62,6 +68,24 @@ class Liveness:
     def pull_map(self, *shown_by: Address) -> None:
         """Request a newer map from the manager and from the peers whose frames showed it."""
         self.follower.pull(dict.fromkeys((MANAGER, *shown_by)), self.state.now_ms)
+        if self.lacks_welcome:
+            self.ping_manager()
+        self._ask_next_node()
+
+    def _ask_next_node(self) -> None:
+        """Ask a node for a newer map, if the manager has owed a reply for some time."""
+        state = self.state
+        owed_since_ms = self.pending_peers.awaited.get(MANAGER, state.now_ms)
+        if state.now_ms - max(owed_since_ms, self._node_asked_ms) < HELLO_MS:
+            return
+        nodes = self._sample_members()
+        if not nodes:
+            return
+        self._node_asked_ms = state.now_ms
+        self._turn += 1
+        # The frame names no boot id, so that a process that has taken the node's place replies too.
+        hello = encode(ClientHello(__version__), state.map.cluster, state.client, 0, state.map.version)
+        state.out.append((nodes[self._turn % len(nodes)], hello))
 
     def _send_map_pull(self, peer: Address) -> None:
         self._expect_reply(peer)
@@ -101,6 +125,12 @@ class Liveness:
         if self.welcomed_ms is None and self._first_hello_ms is not None:
             self._contact_ms = min(now_ms - self._first_hello_ms, CONTACT_MAX_MS)
         self.welcomed_ms = now_ms
+        self.lacks_welcome = False
+
+    def on_first_map_from_node(self) -> None:
+        """Record that the client starts without a manager. `pull_map` then greets the manager until it replies."""
+        self.on_welcome("")
+        self.lacks_welcome = True
 
     # --- nodes -----------------------------------------------------------------------------------------------------
 

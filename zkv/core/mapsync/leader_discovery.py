@@ -11,6 +11,11 @@ leads. The replies list further managers, so one configured address is enough. T
 - A process that has no cluster yet may be configured with the managers of several clusters by mistake. The order of
   the configured list then decides which cluster it joins, and not the fastest reply.
 
+An address may also be that of a node, which replies with INTRODUCTION. That names the node's managers, and one of them
+becomes the current one. The node's map is passed to a client's core only after the managers have been silent for
+`PREFERENCE_MS`, so a running manager decides which cluster a new client joins (SAFETY 75). A client or a tool sends
+HELLO instead of LEADER_PULL to an address that may be a node's, because nodes of every release accept that.
+
 Safety does not depend on the result: a manager that wrongly believes that it leads cannot change anything (SAFETY 39).
 """
 
@@ -20,17 +25,23 @@ from collections.abc import Sequence
 from math import inf
 from typing import Final, NamedTuple
 
+from zkv import __version__
+from zkv.core.endpoints import LOCAL_NODES, is_loopback, join_endpoint, split_endpoint
 from zkv.core.protocol import wire
-from zkv.core.protocol.messages import Leader, LeaderPull, encode, read
+from zkv.core.protocol.messages import ClientHello, Introduction, Leader, LeaderPull, encode, read
+from zkv.errors import SettingError
 
 SILENT_MS: Final = 600.0
 """Silence after which the search starts. It exceeds the beacon interval of a cluster in idle mode."""
 POLL_MS: Final = 80.0
 """Interval at which all known managers are asked during a search."""
 PREFERENCE_MS: Final = 150.0
-"""How long a process without a cluster waits for the managers that come earlier in its list."""
+"""How long a process without a cluster waits for the addresses that come earlier in its list, and any process for a
+manager before it turns to the nodes.
+"""
 MAX_MANAGERS: Final = 9
 """Maximum number of managers that a LEADER reply lists."""
+NO_MANAGER_NAMED: Final = "the address is that of a node that does not name its manager: add the manager's address"
 
 _NO_CLUSTER: Final = 0
 """The cluster id in the frames of a process that does not know its cluster yet."""
@@ -54,16 +65,26 @@ class _DeferredReply(NamedTuple):
 class LeaderDiscovery:
     """Keeps the manager endpoints that a process knows, and chooses the one that it uses."""
 
-    def __init__(self, configured: Sequence[str]) -> None:
-        """Start with the first of the `configured` manager endpoints, which are in order of preference."""
+    def __init__(self, configured: Sequence[str], *, is_member: bool = True) -> None:
+        """Start with the first of the `configured` endpoints, which are in order of preference.
+
+        `is_member` is false for a client or a tool.
+        """
         self.current = configured[0]
         """The manager to which the process sends its frames. It is always in `known`."""
         self.known = list(configured)
-        """The managers that a search asks: the current one, the configured ones, and those that replies have listed."""
+        """The endpoints that a search asks: the current one, the configured ones, and those that replies list."""
         self.no_leader_reason = ""
         """Why there is no leader, if a standby has replied since a leader was last heard; otherwise ""."""
 
         self._configured = configured
+        self._is_member = is_member
+        self._nodes: dict[str, bool] = {}
+        """The endpoints that are known to be those of nodes, and whether each may have a map to offer."""
+        self._confirmed: set[str] = set()
+        """The endpoints that are known to be those of managers."""
+        self._introduced: Sequence[str] = ()
+        """The managers that a node has named last."""
         self._search_after_ms = SILENT_MS
         self._own_managers: Sequence[str] = ()
         """The latest list of managers from this process's cluster."""
@@ -83,6 +104,21 @@ class LeaderDiscovery:
         """The cluster of each configured manager that has replied."""
         self._deferred: _DeferredReply | None = None
 
+    @property
+    def managers(self) -> list[str]:
+        """The known endpoints, without those that are known to be of nodes. If none remains, the current one."""
+        return [endpoint for endpoint in self.known if endpoint not in self._nodes] or [self.current]
+
+    @property
+    def map_sources(self) -> list[str]:
+        """The endpoints from which a client may get its first map."""
+        return [endpoint for endpoint in self.known if self._nodes.get(endpoint, True)] or [self.current]
+
+    def add_nodes(self, endpoints: Sequence[str]) -> None:
+        """Ask these nodes too if no manager replies."""
+        self._nodes = dict.fromkeys(endpoints, True) | self._nodes
+        self._update_known()
+
     def expect_beacons(self, interval_ms: float) -> None:
         """Do not take the time between two beacons for silence, even if the cluster has long timers."""
         self._search_after_ms = max(SILENT_MS, 3 * interval_ms)
@@ -95,26 +131,56 @@ class LeaderDiscovery:
         """Return the (endpoint, frame) pairs to send now. `sent` is a frame just sent to the current manager."""
         if sent is not None:
             self._sent_header = sent[: wire.HEADER.size]
-        if not self.is_searching(now_ms) or now_ms - self._polled_ms < POLL_MS:
+        if now_ms - self._leader_heard_ms < self._search_after_ms or now_ms - self._polled_ms < POLL_MS:
             return []
         previous_search_has_ended = self._leader_heard_ms >= self._search_start_ms
         if previous_search_has_ended:
             self._search_start_ms = now_ms
+        if len(self.known) == 1:
+            return []
         self._polled_ms = now_ms
+        requests = [(endpoint, self._request_for(endpoint, now_ms)) for endpoint in self.known]
+        duplicate = self.current, sent
+        return [(endpoint, request) for endpoint, request in requests if request and (endpoint, request) != duplicate]
+
+    def _request_for(self, endpoint: str, now_ms: float) -> bytes:
+        """Return the frame with which a search asks `endpoint`, or b"" if it is not asked yet."""
         header = wire.decode_header(self._sent_header)
-        request = encode(LeaderPull(), header.cluster, header.sender, 0, 0)
-        return [(endpoint, request) for endpoint in self.known]
+        if endpoint in self._nodes and not self._has_waited(now_ms):
+            return b""
+        if self._is_member or endpoint in self._confirmed:
+            return encode(LeaderPull(), header.cluster, header.sender, 0, 0)
+        if endpoint in self._nodes and header.map_version:
+            return encode(ClientHello(__version__), header.cluster, header.sender, 0, header.map_version)
+        return encode(ClientHello(__version__), _NO_CLUSTER, header.sender, 0, 0)
+
+    def _has_waited(self, now_ms: float) -> bool:
+        """Return whether a search is running, and has found no leader for `PREFERENCE_MS`."""
+        return self._search_start_ms > self._leader_heard_ms and now_ms - self._search_start_ms >= PREFERENCE_MS
 
     def receive(self, endpoint: str, frame: bytes, now_ms: float) -> bool:
-        """Handle a frame from a manager, which may change `current`. Return whether to pass it on to the core.
+        """Handle a frame from a known endpoint, which may change `current`. Return whether to pass it on to the core.
 
-        The core gets the frames of the current manager, except its LEADER replies.
+        The core gets the frames of the current manager, except its LEADER replies, and the usable INTRODUCTIONs.
         """
         try:
             header = wire.decode_header(frame)
             reply = read(Leader, frame) if header.kind == wire.LEADER else None
+            if header.kind == wire.INTRODUCTION:
+                return self._on_introduction(endpoint, header.cluster, read(Introduction, frame), now_ms)
         except wire.UNPARSABLE:
             return endpoint == self.current
+        if header.kind == wire.HELLO_ACK:  # a node that does not know INTRODUCTION
+            self._on_node(endpoint, has_map=False)
+            return endpoint == self.current and not self._is_member
+        if header.kind in (wire.LEADER, wire.WELCOME):
+            self._nodes.pop(endpoint, None)
+        elif endpoint in self._nodes:
+            return False
+        if endpoint not in self._confirmed and not self._is_member:
+            self._confirmed.add(endpoint)
+            if header.kind == wire.WELCOME:  # only a leader sends it
+                reply = Leader(leads=True)
         own_cluster = wire.decode_header(self._sent_header).cluster
         is_own_cluster = own_cluster in (_NO_CLUSTER, header.cluster)
 
@@ -124,7 +190,8 @@ class LeaderDiscovery:
             would_choose_cluster = own_cluster == _NO_CLUSTER and endpoint != self.current
             if would_choose_cluster and not self._is_preferred(header.cluster, now_ms):
                 if reply.leads:
-                    self._deferred = _DeferredReply(endpoint, frame, now_ms)
+                    leader_frame = encode(reply, header.cluster, header.sender, header.target, 0)
+                    self._deferred = _DeferredReply(endpoint, leader_frame, now_ms)
                 return False
             self._accept_reply(endpoint, reply, now_ms, is_own_cluster=is_own_cluster)
 
@@ -135,7 +202,36 @@ class LeaderDiscovery:
             self._on_current_is_standby(now_ms)
         elif is_own_cluster:
             self._on_current_leads(now_ms)
-        return reply is None
+        return header.kind != wire.LEADER
+
+    def _on_introduction(self, endpoint: str, cluster: int, introduction: Introduction, now_ms: float) -> bool:
+        """Add the managers that a node names, and return whether a client may use its map."""
+        sent = wire.decode_header(self._sent_header)
+        is_own_cluster = not sent.map_version or sent.cluster == cluster
+        has_map = bool(introduction.settings)
+        if is_own_cluster:
+            self._introduced = managers_of(introduction, endpoint)
+        if has_map and endpoint in self._configured:
+            self._cluster_reports[endpoint] = _ClusterReport(cluster, now_ms)
+        self._on_node(endpoint, has_map=has_map)
+        if self._is_member or not is_own_cluster or not self._has_waited(now_ms):
+            return False
+        return bool(sent.map_version) or self._is_preferred(cluster, now_ms)
+
+    def _on_node(self, endpoint: str, *, has_map: bool) -> None:
+        """Record that an endpoint is that of a node. If it is the current one, switch to a possible manager."""
+        self._nodes[endpoint] = has_map
+        self._confirmed.discard(endpoint)
+        if endpoint == self.current:
+            others = [other for other in (*self._introduced, *self.known) if other not in self._nodes]
+            self.current = others[0] if others else endpoint
+            self.no_leader_reason = "" if others else NO_MANAGER_NAMED
+            self._leader_heard_ms = -inf  # its other frames were taken for those of a leader
+        self._update_known()
+
+    def _update_known(self) -> None:
+        listed = [*self._own_managers, *self._foreign_managers, *self._introduced, *self._nodes]
+        self.known = list(dict.fromkeys([self.current, *self._configured, *listed]))  # without duplicates, in order
 
     def _accept_reply(self, endpoint: str, reply: Leader, now_ms: float, *, is_own_cluster: bool) -> None:
         """Switch to the sender of a LEADER reply if the search is for it, and add the managers that it lists."""
@@ -146,12 +242,12 @@ class LeaderDiscovery:
             self.current = endpoint
         listed = reply.managers[:MAX_MANAGERS]
         if listed:
+            self._confirmed.update(listed)
             if is_own_cluster:
                 self._own_managers = listed
             else:
                 self._foreign_managers = listed
-        endpoints = [self.current, *self._configured, *self._own_managers, *self._foreign_managers]
-        self.known = list(dict.fromkeys(endpoints))  # without duplicates, in the same order
+        self._update_known()
         if not reply.leads:
             self.no_leader_reason = reply.store_error or "it is a standby, and no leader responds"
 
@@ -172,7 +268,7 @@ class LeaderDiscovery:
     def _is_preferred(self, cluster: int, now_ms: float) -> bool:
         """Return whether a process that has no cluster yet may accept a manager of `cluster` now.
 
-        The first configured manager that has replied recently determines the cluster. A manager that has not replied
+        The first configured address that has replied recently determines the cluster. One that has not replied
         is skipped only when the search has lasted for `PREFERENCE_MS`. If none has replied, any cluster is accepted.
         """
         for endpoint in self._configured:
@@ -182,3 +278,19 @@ class LeaderDiscovery:
             if now_ms - self._search_start_ms < PREFERENCE_MS:
                 return False
         return True
+
+
+def managers_of(introduction: Introduction, node: str) -> list[str]:
+    """Return the endpoints of a node's managers, for a process that reaches the node at the endpoint `node`.
+
+    A manager that shares the node's addresses is reached at the same host as the node, also through published ports.
+    """
+    found = []
+    for manager in introduction.managers[:MAX_MANAGERS]:
+        is_beside_node = is_loopback(manager) or LOCAL_NODES in introduction.settings
+        try:
+            _, port = split_endpoint(manager)
+            found.append(join_endpoint(split_endpoint(node)[0], port) if is_beside_node else manager)
+        except SettingError:
+            found.append(manager)  # `connect` rejects an invalid endpoint
+    return found

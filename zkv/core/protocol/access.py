@@ -22,7 +22,9 @@ from zkv.core.shardmap import ShardMap
 from zkv.core.transport.token_bucket import TokenBuckets
 
 CLIENT_TO_MANAGER: Final = frozenset((wire.HELLO, wire.MAP_PULL, wire.ACCUSE, wire.LEADER_PULL))
-CLIENT_TO_NODE: Final = frozenset((wire.HELLO, wire.MAP_PULL, wire.REQUEST, wire.FRAGMENT, wire.FRAGMENT_ACK))
+CLIENT_TO_NODE: Final = frozenset(
+    (wire.HELLO, wire.MAP_PULL, wire.LEADER_PULL, wire.REQUEST, wire.FRAGMENT, wire.FRAGMENT_ACK)
+)
 PEER_REQUESTS: Final = frozenset(
     (wire.BATCH, wire.LEASE, wire.TAIL_PULL, wire.FENCE, wire.READ_LEASE, wire.READ_RECALL, wire.RESOLVE)
 ) | {wire.CACHE_LEASE, wire.TALLY_PULL, wire.DIGEST_PULL}

@@ -132,6 +132,8 @@ TALLY_PULL: Final = 58
 TALLY: Final = 59
 DIGEST_PULL: Final = 60
 DIGESTS: Final = 61
+# Node -> a process that looks for the manager
+INTRODUCTION: Final = 62
 
 KIND_NAMES: Final = {
     value: name
@@ -167,6 +169,7 @@ LONG: Final = frozenset(
         DIGEST_PULL,
         DIGESTS,
         LEADER,
+        INTRODUCTION,
         USERS,
         POLICIES,
         QUOTA_REPORT,

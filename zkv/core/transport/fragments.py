@@ -236,6 +236,8 @@ class Fragments:
     def _max_whole_bytes(self, to: Address, frame: bytes, now_ms: float) -> int:
         """Return the size up to which this frame is sent whole on this link. The module's docstring has a table."""
         kind = frame[wire.KIND_OFFSET]
+        if kind == wire.INTRODUCTION:
+            return len(frame)  # a client without a map has no address to which it could acknowledge fragments
         if len(frame) <= ALWAYS_WHOLE_BYTES or kind not in FAST_WHOLE_KINDS:
             return FRAGMENT_BYTES
         if self._speeds.is_fast(to, now_ms):

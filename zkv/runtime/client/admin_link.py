@@ -157,7 +157,7 @@ class AdminLink:
         """Reconnect after `close`, to the given managers or by default to the same ones."""
         self._keys = self._keyring.candidates()[0] if self._keyring else None
         try:
-            self._links = Links(sockets.process_context(), managers or self._managers, self._keyring)
+            self._links = Links(sockets.process_context(), managers or self._managers, self._keyring, is_member=False)
         except zmq.ZMQError as error:
             raise ManagerUnreachable(f"cannot connect to {self._endpoint}: {error}") from error
 
@@ -501,7 +501,7 @@ class AdminLink:
 
     def close(self) -> None:
         """Close the connection. Idempotent."""
-        self._managers = self._links.managers
+        self._managers = ",".join(self._links.leaders.known)
         self._links.close()
 
     def __enter__(self) -> Self:
@@ -576,6 +576,8 @@ class AdminLink:
                         return reply
                     if kind == wire.REFUSED:
                         trouble = self._transient_reason(read(Refused, reply))
+                    elif _kind_for(0, reply) == reply_kind:  # only a node replies in this way: ask for its manager
+                        links.send(MANAGER, encode(ClientHello(__version__), 0, sender, 0, 0))
         finally:
             self._links.drop_queued(lambda _: True)  # otherwise the next call would send this abandoned request
         why = (
@@ -585,7 +587,8 @@ class AdminLink:
             or address_selection.unresolved_reason(self._links.leaders.known)
         )
         silence = f"no reply within {self._timeout_s:g} s; if it is running, its log says whether its disk hangs"
-        raise unreachable(self._endpoint, why or silence)
+        has_named_nodes = not set(managers_in(self._endpoint)) <= set(self._links.leaders.managers)
+        raise unreachable(self._links.managers if has_named_nodes else self._endpoint, why or silence)
 
     def _transient_reason(self, refused: Refused) -> str:
         """Return the reason of a transient refusal. Raises a ZkvError for a permanent one."""

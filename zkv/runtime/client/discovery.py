@@ -10,6 +10,8 @@ The secret comes from ZKV_SECRET_FILE, or else from the text in ZKV_SECRET. Othe
 ZKV_MANAGER or from the run directory, provided that these refer to the same cluster, or from the record of a manager
 that this account runs on this machine (`zkv.runtime.files.local_managers`).
 
+While the manager of a local cluster is down, a client starts from the nodes in the run directory (`local_nodes`).
+
 The pytest plugin and `zkv scratch` set these variables. A program may change or remove them again, so the search also
 obeys the process's isolation (`zkv.runtime.client.isolation`).
 
@@ -48,13 +50,19 @@ __all__ = [
     "find_manager",
     "find_secret",
     "default_run_dir",
+    "local_nodes",
     "local_secret",
+    "own_run_dirs",
 ]
 
 CLUSTER_FILE: Final = "cluster.json"
 CONTROL_SOCKET: Final = "control.sock"
 """File names in a run directory; see `zkv.launcher.files.rundir`."""
 DEFAULT_RUN_DIR: Final = "~/.zkv/default"
+LOCAL_NODES_ASKED: Final = 8
+"""The largest number of nodes in a run directory that a client asks for the map."""
+own_run_dirs: Final[dict[str, str]] = {}
+"""The run directory of each `LocalCluster` that this process has started, by the endpoint of its manager."""
 _OUTSIDE_OF_TEST: Final = (
     "there is no cluster, because the tests are isolated and this call comes from outside a test that uses "
     "zkv_cluster: request that fixture, and move calls that run at import or in a fixture of a wider scope into a test"
@@ -81,6 +89,8 @@ def check_found(managers: str) -> None:
         if is_allowed(manager):
             continue
         if _is_same_cluster(manager, _manager_in(isolation.run_dir) or ""):  # it may run on other machines
+            continue
+        if any(_is_node_in(run_dir, manager) for run_dir in (isolation.run_dir, *own_run_dirs.copy().values())):
             continue
         if _is_free(manager):
             continue  # a manager that was started in the background may not be listening yet
@@ -214,7 +224,7 @@ def local_secret(manager: str) -> str:
         open(os.path.join(default_run_dir(), CLUSTER_FILE), "rb") as file,
     ):
         cluster = json.load(file)
-        if cluster["secret"] and is_launched(manager):
+        if cluster["secret"] and (is_launched(manager) or _is_node_in(default_run_dir(), manager)):
             return str(cluster["secret"])
     try:
         return recorded_secret(manager)
@@ -236,6 +246,27 @@ def _is_path(value: str) -> bool:
 def is_launched(manager: str) -> bool:
     """Return whether `manager` belongs to the cluster in the default run directory."""
     return _is_same_cluster(manager, _manager_in(default_run_dir()) or "")
+
+
+def local_nodes(managers: str) -> list[str]:
+    """Return the endpoints of some running nodes, if `managers` names a cluster whose run directory is known."""
+    run_dir = own_run_dirs.get(managers) or default_run_dir()
+    if not _is_same_cluster(managers, _manager_in(run_dir) or ""):
+        return []
+    return _nodes_in(run_dir)[:LOCAL_NODES_ASKED]
+
+
+def _is_node_in(run_dir: str, endpoints: str) -> bool:
+    """Return whether one of `endpoints` is that of a node of the cluster that is running in a directory."""
+    return _is_same_cluster(endpoints, ",".join(_nodes_in(run_dir))) and _manager_in(run_dir) is not None
+
+
+def _nodes_in(run_dir: str) -> list[str]:
+    try:
+        with open(os.path.join(run_dir, CLUSTER_FILE), "rb") as file:
+            return [str(node["endpoint"]) for node in json.load(file)["nodes"] if node["up"] and node["endpoint"]]
+    except (OSError, ValueError, TypeError, KeyError):
+        return []
 
 
 def _manager_in(run_dir: str) -> str | None:

@@ -1,8 +1,9 @@
 """Records from which an account's programs learn the secret of a cluster that it runs on this machine.
 
-A manager with a secret writes a file to `~/.local/share/zkv`, which names its address and the path of the secret. Other
-accounts cannot read it. A record counts only while its manager is running, so a later cluster on the same port is never
-given this secret. Without a usable home directory there is no record, and programs must name the secret themselves.
+A manager or node with a secret writes a file to `~/.local/share/zkv`, which names its address and the path of the
+secret. Other accounts cannot read it. A record counts only while its process is running, so a later cluster on the same
+port is never given this secret. Without a usable home directory there is no record, and programs must name the secret
+themselves.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ def private_directory() -> Path | None:
 
 
 def record_manager(endpoint: str, secret: str, pid: int) -> None:
-    """Record the secret of the manager with this pid, and delete the records of managers that have exited."""
+    """Record the secret of the process with this pid, and delete the records of processes that have exited."""
     directory = private_directory()
     if directory is None:
         return

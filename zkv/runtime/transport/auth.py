@@ -125,14 +125,13 @@ class Listeners:
         if is_router:
             self._router_port = split_endpoint(bound)[1]
             self._record_secret(bound)
-            if isinstance(self._config, ManagerConfig):
-                allow(bound)  # a test or a scratch shell may have started this manager by hand
+            allow(bound)  # a test or a scratch shell may have started this process by hand
         return bound
 
     def _record_secret(self, endpoint: str) -> None:
-        """Let this account's programs find the secret of a manager, if its port is known."""
+        """Let this account's programs find the secret of this process, if its port is known."""
         _, port = split_endpoint(endpoint)
-        if port and isinstance(self._config, ManagerConfig) and self._config.secret:
+        if port and self._config.secret:
             record_manager(endpoint, self._config.secret, os.getpid())
 
     def _evades_shares(self, port: int, descriptor: int) -> bool:

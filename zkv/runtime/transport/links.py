@@ -7,6 +7,7 @@ its recipient, so a restarted node rejects frames that were meant for its predec
 
 A core knows only one manager. If there are several, temporary *candidate* links with negative addresses ask each of
 them for the leader (`zkv.core.mapsync.leader_discovery`). The leader's candidate link then becomes the manager link.
+Candidate links may also lead to nodes, whose introductions reach the core as frames from `MANAGER`.
 
 A link to a host name connects to one IP address, its *target* (`zkv.runtime.transport.address_selection`), and has no
 target until the lookup finishes. When the addresses of a name change, a pipe in the poller becomes readable, and
@@ -99,15 +100,21 @@ class _Link:
 class Links:
     """All DEALER sockets of one process, and its subscription to the shard map.
 
-    With `detect_breaks`, broken connections are reported in `broken`.
+    With `detect_breaks`, broken connections are reported in `broken`. `is_member` is as for `LeaderDiscovery`.
     """
 
     def __init__(
-        self, context: Context, manager: str, keyring: Keyring | None = None, *, detect_breaks: bool = False
+        self,
+        context: Context,
+        manager: str,
+        keyring: Keyring | None = None,
+        *,
+        detect_breaks: bool = False,
+        is_member: bool = True,
     ) -> None:
         self.keyring = keyring
         self.context = context
-        self.leaders = LeaderDiscovery(managers_in(manager))
+        self.leaders = LeaderDiscovery(managers_in(manager), is_member=is_member)
         self.manager_changed = False
         """Whether the manager link now leads to a different manager. The event loop informs its core and resets
         this.
@@ -273,14 +280,16 @@ class Links:
         found = [
             (peer, link.endpoint) for peer, link in self._links.items() if peer > 0 and not self._is_connected(link)
         ]
-        if not any(self._is_connected(link) for address, link in self._links.items() if address <= MANAGER):
+        managers = self.leaders.managers
+        links = [link for address, link in self._links.items() if address <= MANAGER and link.endpoint in managers]
+        if not any(self._is_connected(link) for link in links):
             found.append((MANAGER, self.managers))
         return found
 
     @property
     def managers(self) -> str:
         """The endpoints of all known managers, separated by commas."""
-        return ",".join(self.leaders.known)
+        return ",".join(self.leaders.managers)
 
     def find_leader(self, sent: bytes | None = None) -> None:
         """Ask the managers for the leader, if a search is due. `sent` is a frame that is being sent to the manager."""
@@ -305,7 +314,7 @@ class Links:
             else:
                 is_expired = renews and not is_current
                 is_outdated = link.keys != keys or is_expired
-                must_open = is_outdated and not self._is_connected(link)
+                must_open = link.endpoint != endpoint or (is_outdated and not self._is_connected(link))
             if must_open:
                 with suppress(zmq.ZMQError):
                     self._open(address, endpoint, keys)
@@ -323,7 +332,7 @@ class Links:
             self.broadcast_ms = time_ms
         known = len(leaders.known)
         frames += [
-            (source, frame)
+            (PUBLISH if source == PUBLISH else MANAGER, frame)
             for source, frame in arrived
             if leaders.receive(endpoints.get(source, former), frame, time_ms)
         ]
@@ -332,9 +341,7 @@ class Links:
                 resolver.refresh(name)  # resolve now, because DNS may be down when the leader fails
         if leaders.current != former:
             self.unsubscribe()
-            self.close_link(MANAGER)
-            self._links[MANAGER] = link = self._links.pop(self._candidates[leaders.current])
-            self._addresses[link.socket] = MANAGER
+            self._switch_manager_link()
             self.manager_changed = True
             self._manager_host = None
         if not leaders.is_searching(time_ms):
@@ -344,6 +351,19 @@ class Links:
                 self.close_link(self._candidates.popitem()[1])
         elif len(leaders.known) > known:
             self.find_leader()
+
+    def _switch_manager_link(self) -> None:
+        """Make the link to the current manager the manager link. It has none yet if a node has just named it."""
+        current = self.leaders.current
+        candidate = self._candidates.get(current)
+        if candidate is None or candidate not in self._links:
+            with suppress(zmq.ZMQError):  # the old link remains, and the search goes on
+                self.open(MANAGER, current)
+            return
+        self.close_link(MANAGER)
+        link = self._links.pop(candidate)
+        self._links[MANAGER] = link
+        self._addresses[link.socket] = MANAGER
 
     def _is_connected(self, link: _Link) -> bool:
         self.poller.mark_used(link.socket)

@@ -251,12 +251,6 @@ def test_foreign_server_is_diagnosed(foreign_server: str) -> None:
     assert NOT_LISTENING not in str(raised.value)
 
 
-def test_node_endpoint_as_manager_is_diagnosed(cluster: LocalCluster) -> None:
-    endpoint = cluster.status()["nodes"][0]["endpoint"]
-    with Client(endpoint, timeout_s=WAIT_S) as kv, raises(ManagerUnreachable):
-        kv.get("key")
-
-
 def test_unknown_host_name_is_diagnosed() -> None:
     with (
         Client("tcp://no-such-host.invalid:5550", timeout_s=WAIT_S) as kv,

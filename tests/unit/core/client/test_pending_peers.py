@@ -65,7 +65,7 @@ def test_runtime_can_postpone_the_first_probe() -> None:
 def test_probes_that_block_take_turns_one_in_each_step() -> None:
     harness = ClientHarness()
     harness.core.pending_peers.probes_per_step = 1
-    harness.silent.update((A, B))
+    harness.silent.update((A, B, C))  # a reply would cause a second step
     harness.call(operations.GET, [S, T], timeout_ms=60_000.0)
     for peer in (MANAGER, A, B):
         harness.core.disconnected(peer)

@@ -4,4 +4,5 @@
 - `announcer`: the reports of this node's release and state, which also ask for cluster time.
 - `manager_link`: joining the cluster, heartbeats and idle mode. It sends the reports of the two modules above.
 - `map_sync`: fetches newer shard maps.
+- `introductions`: hands out the map and the settings to processes that have no manager.
 """

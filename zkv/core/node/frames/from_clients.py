@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from zkv.core.node.cluster.introductions import Introductions
 from zkv.core.node.cluster.map_sync import MapSync
 from zkv.core.node.frames.intake import Handler
 from zkv.core.node.measurements.latency_stats import REPORTED_USERS
@@ -18,7 +19,16 @@ from zkv.core.node.transactions.resolver import Resolver
 from zkv.core.node.waits.watch import Watches
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
-from zkv.core.protocol.messages import DirectPort, Hello, HelloAck, Status, StatusPull, read, released_watermark
+from zkv.core.protocol.messages import (
+    ClientHello,
+    DirectPort,
+    Hello,
+    HelloAck,
+    Status,
+    StatusPull,
+    read,
+    released_watermark,
+)
 
 DirectOffer = Callable[[bytes, object, float], DirectPort | None]
 """Takes the route, the body and the time of a HELLO. Returns the reply if the HELLO asks for the direct listener."""
@@ -26,10 +36,11 @@ DirectOffer = Callable[[bytes, object, float], DirectPort | None]
 
 @dataclass
 class ClientFrames:
-    """The handlers for HELLO and STATUS_PULL."""
+    """The handlers for HELLO, STATUS_PULL, and the first frames of a process that takes this node for a manager."""
 
     state: NodeState
     map_sync: MapSync
+    introductions: Introductions
     idle_mode: IdleMode
     primary: Primary
     deduplicator: Deduplicator
@@ -41,11 +52,15 @@ class ClientFrames:
 
     def handlers(self) -> dict[int, Handler]:
         """Return the handler of each kind of frame."""
-        return {wire.HELLO: self._on_hello, wire.STATUS_PULL: self._on_status_pull}
+        for_manager = dict.fromkeys((wire.LEADER_PULL, wire.JOIN, wire.ADMIN), self.introductions.on_request)
+        return {wire.HELLO: self._on_hello, wire.STATUS_PULL: self._on_status_pull, **for_manager}
 
     def _on_hello(self, source: Address, header: wire.Header, frame: bytes) -> None:
         """Reply to a client's HELLO with this node's clock, in which the client expresses deadlines (SAFETY 26)."""
         (sent,) = read(Hello, frame)
+        if type(sent) is dict and tuple(sent) == ClientHello._fields:
+            self.introductions.on_request(source, header, frame)
+            return
         # A HELLO may also be a release, which lets the replicas forget results of the client's writes (SAFETY 24).
         watermark = released_watermark(sent)
         if watermark is not None and self.deduplicator.release(source, header.sender, watermark):

@@ -16,6 +16,7 @@ from zkv.core.protocol.codegen import (
     RecordCodec,
     Table,
     Text,
+    Texts,
     U8s,
     U16s,
     U64s,
@@ -72,7 +73,7 @@ class Hello(NamedTuple):
 
 @body_of(wire.HELLO, as_map)
 class ClientHello(NamedTuple):
-    """A client's HELLO to the manager, which refuses a client that is too old. It is sent as a map."""
+    """A client's request for the map and the settings. A node replies with INTRODUCTION. It is sent as a map."""
 
     release: ShortText
 
@@ -131,6 +132,18 @@ class Welcome(NamedTuple):
     """Cluster time, or 0 if the manager does not know it or sends this WELCOME without a request."""
     echo: Annotated[Echo, nested(Echo)] | None = None
     """Present only if the request had a `sent_ms`."""
+
+
+@body_of(wire.INTRODUCTION)
+class Introduction(NamedTuple):
+    """A node's reply to a `ClientHello`, and to other requests that are meant for the manager (SAFETY 75)."""
+
+    managers: Texts
+    """The endpoints at which the node reaches its managers, beginning with the one that it uses."""
+    settings: Table
+    """The settings, as in a WELCOME. They are empty if the node has no map to offer."""
+    map: Any = None
+    """The body of a MAP, if the request was a `ClientHello` from a process with an older map."""
 
 
 @body_of(wire.REQUEST)
