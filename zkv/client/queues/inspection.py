@@ -33,6 +33,8 @@ class JobInfo(NamedTuple):
     due_in_ms: int | None
     """The time until a delay or a claim ends. For a ready or dead job, minus its age. None if unknown."""
     cause: bytes = b""
+    claim: int = 0
+    """It changes with each attempt and each revival. It is 0 in the pages of a queue, which do not report it."""
 
     @property
     def error(self) -> JobError | None:
@@ -61,19 +63,27 @@ class QueueInspector:
 
     def jobs(self, state: str, page_jobs: int = PAGE_JOBS) -> Iterator[JobInfo]:
         """Yield the jobs in a state. Each job that stays as it is until the end is yielded once."""
-        most = min(page_jobs, PAGE_JOBS)
-        after = b""
+        after: bytes | None = b""
         while after is not None:
-            rows, after = self._call("jobs_with_causes", STATES.index(state), after, most)
-            yield from (JobInfo(_id_text(name), state, *others) for name, *others in rows)
+            jobs, after = self.page(state, after, page_jobs)
+            yield from jobs
+
+    def page(self, state: str, after: bytes, most: int) -> tuple[list[JobInfo], bytes | None]:
+        """Return the jobs in a state after a position, which is b"" at first, and the next position or None."""
+        rows, position = self._call("jobs_with_causes", STATES.index(state), after, min(most, PAGE_JOBS))
+        return [JobInfo(_id_text(name), state, *others) for name, *others in rows], position
 
     def job(self, job_id: str) -> JobInfo | None:
         """Return the job that has an id, or None."""
         found = self._call("get_with_cause", checked_id(job_id))
         if found is None:
             return None
-        index, _, *others = found
-        return JobInfo(job_id, STATES[index], *others)
+        index, claim, *others = found
+        return JobInfo(job_id, STATES[index], *others)._replace(claim=claim)
+
+    def revive(self, letter: JobInfo) -> bool:
+        """Revive a dead letter that `job` has returned, unless it has changed since. Return whether it was revived."""
+        return bool(self.source.revive(Job(self.source, letter.id, letter.claim, 0, None, -inf)))
 
     def dead_letters(self, ids: Collection[str] | None = None) -> list[Job]:
         """Return the dead letters that have one of `ids`, or all. They have no values, and are only for `source`."""

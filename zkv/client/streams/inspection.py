@@ -5,7 +5,7 @@ Unlike `Stream.group`, an inspector never creates the group. Values are returned
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator
 from math import inf
 from typing import TYPE_CHECKING, Any
 
@@ -47,17 +47,29 @@ class GroupInspector:
         """Return the number of entries in each state."""
         return GroupSummary.of(self._call("counts"))
 
-    def _dead_rows(self, page_jobs: int) -> Iterator[Sequence[Any]]:
-        after = b""
-        while after is not None:
-            rows, after = self._call("dead", after, min(page_jobs, PAGE_JOBS))
-            yield from rows
-
     def jobs(self, state: str, page_jobs: int = PAGE_JOBS) -> Iterator[JobInfo]:
         """Yield the jobs in a state, which must be "dead". A node does not list a group's other jobs."""
+        after: bytes | None = b""
+        while after is not None:
+            jobs, after = self.page(state, after, page_jobs)
+            yield from jobs
+
+    def page(self, state: str, after: bytes, most: int) -> tuple[list[JobInfo], bytes | None]:
+        """Return the dead letters after a position, which is b"" at first, and the next position or None."""
         assert state == "dead"
-        for entry_id, _, tries, stored, cause in self._dead_rows(page_jobs):
-            yield JobInfo(str(id_text(entry_id)), state, stored, 0, tries, None, cause)
+        rows, position = self._call("dead", after, min(most, PAGE_JOBS))
+        letters = [
+            JobInfo(str(id_text(entry_id)), state, stored, 0, tries, None, cause, claim)
+            for entry_id, claim, tries, stored, cause in rows
+        ]
+        return letters, position
+
+    def revive(self, letter: JobInfo) -> bool:
+        """Revive a dead letter that `page` has returned, unless it has changed since. Return whether it was revived."""
+        return bool(self.source.revive(self._claimed(letter)))
+
+    def _claimed(self, letter: JobInfo) -> Job:
+        return Job(self.source, letter.id, letter.claim, 0, None, -inf, stored_id=packed_id(letter.id))
 
     def job(self, job_id: str) -> JobInfo | None:
         """Return the job that has an id, or None if its entry is missing or the group has handled it."""
@@ -79,10 +91,9 @@ class GroupInspector:
     def dead_letters(self, ids: Collection[str] | None = None) -> list[Job]:
         """Return the dead letters that have one of `ids`, or all. They have no values, and are only for `source`."""
         letters: list[Job] = []
-        for entry_id, claim, *_ in self._dead_rows(PAGE_JOBS):
-            job_id = str(id_text(entry_id))
-            if job_id in (ids or (job_id,)):
-                letters.append(Job(self.source, job_id, claim, 0, None, -inf, stored_id=entry_id))
+        for letter in self.jobs("dead"):
+            if not ids or letter.id in ids:
+                letters.append(self._claimed(letter))
             if ids and len(letters) == len(ids):
                 break
         return letters
