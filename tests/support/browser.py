@@ -28,6 +28,8 @@ def opening(address: str | None, **options: Any) -> Iterator[tuple[Page, list[st
     """Open a page, and yield it with the list of its errors. Only 127.0.0.1 can be resolved."""
     assert address is not None
     flags = ["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", "--no-proxy-server", "--disable-gpu"]
+    flags += ["--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update"]
+    flags += ["--disable-sync"]
     with sync_playwright() as driver, TemporaryDirectory(dir="/tmp") as short:  # socket paths must be short
         browser = driver.chromium.launch(executable_path=CHROMIUM, args=flags, env={**os.environ, "TMPDIR": short})
         try:

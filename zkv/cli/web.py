@@ -150,7 +150,7 @@ def main(
     from zkv.monitor.standbys import StandbyMonitor
     from zkv.monitor.web.access import Access
     from zkv.monitor.web.faults import FaultActions
-    from zkv.monitor.web.keys import without_decoding
+    from zkv.monitor.web.namespaces import without_decoding
     from zkv.monitor.web.server import serve
     from zkv.runtime.client.admin_link import AdminLink
 

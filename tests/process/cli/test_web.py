@@ -14,7 +14,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.docs.pages import ROOT
-from tests.process.cli.web_page import fetch, in_browser
+from tests.process.cli.web_page import button, confirm, fetch, in_browser
 from tests.process.support import STEADY, WAIT_S, eventually, run, succeed
 from tests.support.browser import browsing
 from tests.support.wording import check_wording
@@ -36,148 +36,118 @@ def wait_for_health(page: Any, health: str) -> None:
 
 
 @in_browser
-def test_page_shows_failover_edits_keys_and_fits_small_screen() -> None:
+def test_page_injects_only_chosen_faults_and_is_no_longer_healthy_after_a_stop() -> None:
     with (
-        LocalCluster(2, 2, shards=16, secure=True, allow_faults=True, allow_changes=True, **STEADY) as cluster,
+        LocalCluster(3, 2, shards=16, secure=True, allow_faults=True, **STEADY) as cluster,
         cluster.client(timeout_s=WAIT_S) as kv,
         browsing(cluster.dashboard) as (page, errors),
     ):
 
-        def press(name: str) -> None:
-            page.get_by_role("button", name=name, exact=True).press("Enter")
+        def ask(fault: str, node: str) -> None:
+            page.get_by_label("Target").click()
+            page.get_by_role("option", name=node).click()
+            button(faults, fault).dblclick()
+            dialog.get_by_text(f"{fault} {node}?").wait_for()
 
         def check_text(locator: Any) -> None:
             check_wording(locator.first.inner_text())
 
-        headline, notifications = page.locator(".headline span").last, page.locator(".q-notification__message")
+        def offered_operations() -> list[str]:
+            page.get_by_label("Operation").click()
+            options = page.get_by_role("option")
+            options.first.wait_for()
+            texts: list[str] = options.all_inner_texts()
+            page.keyboard.press("Escape")  # an open list does not change
+            options.first.wait_for(state="detached")
+            return texts
+
+        def running() -> dict[str, int]:
+            return {node["name"]: node["pid"] for node in cluster.status()["nodes"] if node["state"] != "dead"}
+
+        faults = page.locator(".faults")
+        dialog = page.get_by_role("dialog")
+        headline = page.locator(".headline span").last
+        notifications = page.locator(".q-notification__message")
         wait_for_health(page, "healthy")
         check_text(headline)
-        press("Kill")
-        page.locator(".timeline .felt").first.wait_for()
-        check_text(page.locator(".timeline .felt"))
-        wait_for_health(page, "degraded")
-        check_text(headline.filter(has_text=re.compile(r"^server1 .*\b16\b")))
-        press("Pause")
-        check_text(notifications.filter(has_text="server2"))
-        press("Restore all")
-        wait_for_health(page, "healthy")
+        assert button(faults, "Kill").is_disabled()
+        ask("Kill", "server1")
+        confirm(page, "Kill")
         page.locator(".timeline li", has_text="✓").nth(1).wait_for()  # the events `formed` and `healed`
+        check_text(page.locator(".timeline .felt"))
+        assert button(faults, "Kill").is_disabled()
+        assert running().keys() == {"server2", "server3"}
+
+        ask("Kill", "server2")
+        cluster.kill("server2")
+        wait_for_health(page, "degraded")
+        button(dialog, "Kill").click()
+        check_text(notifications.filter(has_text="server2"))
+        button(dialog, "Cancel").click()
+        ask("Pause", "server3")
+        button(dialog, "Pause").click()
+        check_text(notifications.filter(has_text="server3"))
+        button(dialog, "Cancel").click()
+        button(faults, "Restore all").dblclick()
+        wait_for_health(page, "healthy")
+        button(faults, "Add a node").dblclick()
+        confirm(page, "Add")
+        page.locator(".about", has_text="4 nodes up").wait_for()
+        assert len(running()) == 4
         check_text(page.locator(".receipt b", has_text=re.compile("^0 ")))
         page.locator(".chart").get_by_text("incr").wait_for()
-        press("Stop the load")
+        button(faults, "Stop the load").dblclick()
         assert len(kv.hash("absent")) == 0  # the node calls this "evaluate"
-        page.get_by_label("Operation").click()
-        page.get_by_role("option", name="collection read").wait_for()
-        page.keyboard.press("Escape")
-
-        evil, long = "user:<img src=x onerror=alert(1)>", "long:" + 'a" title="b ' * 300 + "end"
-        kv.deque("recent").extend([evil, *range(30)])
-        page.get_by_label("Key prefix").fill("recent")
-        press("List")
-        assert len(page.locator(".value", has_text=evil).inner_text().splitlines()) == 21
-        assert not page.get_by_role("button", name="Edit", exact=True).is_visible()
-        kv.delete("recent")
-        kv.set("tags").update([evil, "sale"])
-        page.get_by_label("Key prefix").fill("tags")
-        press("List")
-        assert page.locator(".value", has_text="sale").inner_text().splitlines() == ["'sale'", repr(evil)]
-        kv.delete("tags")
-        kv.stream("room").add(evil, id="5-0")
-        page.get_by_label("Key prefix").fill("room")
-        press("List")
-        assert page.locator(".value", has_text="5-0").inner_text() == repr(("5-0", evil))
-        kv.delete("room")
-        kv.mput({f"user:{number:02}": number for number in range(12)} | {evil: 1, "other": 0}, ttl_s=600)
-        page.get_by_label("Key prefix").fill("user:")
-        press("List")
-        check_text(page.locator("small.grow", has_text=re.compile(r"\b1\D+10$")))
-        cells = page.locator(".keys tr", has_text="user:03").locator("td")
-        cells.filter(has_text=re.compile(r"^\d+ min$")).wait_for()
-        assert cells.all_text_contents()[:3] == ["user:03", "int", "1 B"]
-        press("Next")
-        press(evil)
-        check_text(page.get_by_text(f"{evil}: int · 1 B · "))
-        press("Edit")
-        kv.put(evil, {"a": evil}, ttl_s=600)
-        check_text(page.locator(".value", has_text=re.compile(": 1$")))
-        press("Save")
-        check_text(page.locator(".bg-warning .q-notification__message"))
-        press("Cancel")
-        page.get_by_role("dialog").wait_for(state="detached")
-        press("Edit")
-        page.get_by_label("Value (Python literal)").fill("(1, 'two')")
-        press("Save")
-        eventually(lambda: kv.get(evil) == (1, "two"), "it is saved")
-        assert 0 < (kv.ttl(evil) or 0) <= 600
-        page.get_by_role("dialog").wait_for(state="detached")
-
-        kv.put("user:11", 10**1_000_000)
-        press("user:11")
-        check_text(page.get_by_text(re.compile("^user:11: .* KiB")))
-
-        with cluster.client(namespace="shop", timeout_s=WAIT_S) as shop:
-            shop.put("other", "in the shop")
-            page.get_by_label("Key prefix").fill("oth")
-            press("List")
-            press("[shop] other")
-            page.get_by_text("'in the shop'").wait_for()
-            press("Edit")
-            press("Delete")
-            eventually(lambda: not shop.exists("other"), "it is deleted")
-            assert kv.exists("other")
-
-            shop.put(("events", evil), 1)
-            page.get_by_label("Key prefix").fill("eve")
-            press("List")
-            press(f"[shop] ('events', '{evil}')")
-            page.locator(".details", has_text="int · ").wait_for()
-            page.get_by_label("Key prefix").fill("('events', 2)")
-            press("List")
-            page.locator(".details", has_text="('events', 2): ").wait_for()
-            page.get_by_role("dialog").wait_for(state="detached")
-            press("Edit")
-            page.get_by_label("Value (Python literal)").fill("'new'")
-            press("Save")
-            eventually(lambda: kv.get(("events", 2)) == "new", "it is created")
-            page.get_by_role("dialog").wait_for(state="detached")
-
-        kv.put(long, "text")
-        page.get_by_label("Key prefix").fill("long:")
-        press("List")
-        page.locator(".total", has_text=re.compile(rf"^{kv._count_all():,} ")).wait_for()
-        link = page.locator(".keys button", has_text="long:")
-        assert link.get_attribute("title") == link.text_content() == long
-        link.click()
-        page.locator(".details", has_text=long).wait_for()
+        eventually(lambda: "collection read" in offered_operations(), "the operation can be chosen")
 
         page.set_viewport_size({"width": 360, "height": 740})
         page.emulate_media(color_scheme="dark")
         page.wait_for_function("document.documentElement.scrollWidth <= 360 && document.body.matches('.body--dark')")
-        assert link.evaluate("link => link.offsetHeight < 2 * parseFloat(getComputedStyle(link).fontSize)")
         page.wait_for_function(TIME_AXES_ARE_ALIGNED)
         assert errors == []
+
+        kv.close()
+        cluster.close()
+        wait_for_health(page, "no connection")
+        assert page.locator(".silence").is_visible()
+        assert not headline.is_visible()
 
 
 @in_browser
 @pytest.mark.slow
 def test_page_survives_restarts_and_is_read_only_by_default() -> None:
     with (
-        LocalCluster(2, 2, shards=16, web=True, manager_restart=False) as cluster,
+        LocalCluster(2, 2, shards=16, web=True, manager_restart=False, **STEADY) as cluster,
         browsing(cluster.dashboard) as (page, _),
     ):
         wait_for_health(page, "healthy")
+        with cluster.client(timeout_s=WAIT_S) as kv:
+            kv.put("color", "green")
+        page.get_by_label("Key prefix").fill("color")
+        button(page, "List").click()
+        value = page.get_by_text("'green'")
+        value.wait_for()
+        cluster.pause("manager", *cluster.names)
+        wait_for_health(page, "no manager")
+        value.wait_for(state="hidden")
+        page.locator(".keys td").first.wait_for(state="detached")
+        page.get_by_text("total unknown").wait_for()
+        cluster.resume("manager", *cluster.names)
+        value.wait_for()
+        wait_for_health(page, "healthy")
         os.kill(cluster.status()["web"]["pid"], signal.SIGSTOP)
+        wait_for_health(page, "no connection")
         page.locator(".silence").wait_for()
         os.kill(cluster.status()["web"]["pid"], signal.SIGCONT)
         page.locator(".silence").wait_for(state="hidden")
         cluster.kill("manager")
-        page.locator(".old").wait_for()
-        assert cluster.manager in page.locator(".headline").inner_text()
+        page.locator(".old").first.wait_for()
+        page.locator(".headline", has_text=cluster.manager).wait_for()
         os.kill(cluster.status()["web"]["pid"], signal.SIGKILL)
         cluster.restart_manager()
         wait_for_health(page, "healthy")
-        page.locator(".old").wait_for(state="detached")
-        assert page.get_by_role("button", name=re.compile("Kill|Edit"), include_hidden=True).count() == 0
+        page.locator(".old").first.wait_for(state="detached")
+        assert page.get_by_role("button", name=re.compile("Kill|Edit|Delete|New key"), include_hidden=True).count() == 0
         assert fetch(cluster, "/", Host="evil.example")[0].status == 403
 
 

@@ -7,7 +7,7 @@ import pytest
 from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.process.cli.web_page import fetch, in_browser
+from tests.process.cli.web_page import button, confirm, fetch, in_browser
 from tests.process.support import WAIT_S, command, environment, eventually
 from tests.support.browser import browsing
 from tests.support.queues import jobs_in_each_state
@@ -46,7 +46,7 @@ def test_page_and_metrics_show_queues_and_jobs_as_text(steady_cluster):
         ids = jobs_in_each_state(shop, MARKUP, MARKUP)
         put_in_invalid_namespace(kv, "raw")
         for number in range(10):
-            kv.queue(f"q{number}").put_many(range(15))
+            kv.queue(f"q{number}").put_many(range(25))
         with browsing(cluster.dashboard) as (page, errors):
             section = page.get_by_role("region", name="Queues")
             queues, jobs = section.locator(".counts tbody tr"), section.locator(".jobs tbody tr")
@@ -59,10 +59,9 @@ def test_page_and_metrics_show_queues_and_jobs_as_text(steady_cluster):
 
             section.get_by_text(re.compile(r"^queues 1 to 10 of 12\b")).wait_for()
             press("q3")
-            jobs.nth(9).wait_for()
-            press("More jobs")
-            jobs.nth(14).wait_for()
-            assert column(6) == list(map(str, range(15)))
+            jobs.nth(19).wait_for()
+            press("Next jobs")
+            eventually(lambda: column(6) == list(map(str, range(20, 25))), "the second page is shown")
             assert section.get_by_role("button", name="Revive").count() == 0
 
             press("Next queues")
@@ -82,16 +81,16 @@ def test_page_and_metrics_show_queues_and_jobs_as_text(steady_cluster):
             assert 0 <= samples(text, "zkv_queue_oldest_ready_seconds")["shop", MARKUP] < 600
 
             press("Revive")
+            confirm(page, "Revive")
             eventually(lambda: column(2) == ["ready", "ready", "delayed", "taken"], "the job is revived")
             assert shop.queue(MARKUP).counts()["dead"] == 0
 
             page.get_by_label("Key prefix").fill(shop.queue(MARKUP).key)
             page.get_by_role("button", name="List", exact=True).press("Enter")
-            page.locator(".keys button").first.press("Enter")
             preview = page.locator(".value", has_text=MARKUP).first.inner_text().splitlines()
             assert [line.split()[0] for line in preview] == ["ready", "ready", "delayed", "taken"]
 
-            section.get_by_label("Queue or namespace").fill("SHO")
+            section.get_by_label("Part of a name").fill("SHO")
             eventually(lambda: queues.count() == 1, "the list is filtered")
 
             group = shop.stream(MARKUP).group("billing", tries=1)
@@ -99,12 +98,14 @@ def test_page_and_metrics_show_queues_and_jobs_as_text(steady_cluster):
             group.release(group.take(), error=ValueError(MARKUP))
             press("billing")
             press(f"ValueError: {MARKUP}")
-            section.locator(".traceback", has_text=MARKUP).wait_for()
+            page.get_by_role("dialog").locator(".value", has_text=f"ValueError: {MARKUP}").wait_for()
+            button(page, "Close").click()
             cells, counts = section.locator(".groups tbody td").all_text_contents, ["1", "0", "0", "1", "1", "0"]
             eventually(lambda: cells() == ["billing", MARKUP, "shop", *counts], "the group's counts are shown")
             lags = samples(fetch(cluster, "/metrics")[1], "zkv_group_lag_entries", ("namespace", "stream", "group"))
             assert lags["shop", MARKUP, "billing"] == 1
             press("Revive")
+            confirm(page, "Revive")
             eventually(lambda: group.counts()["ready"] == 2, "the entry is revived")
 
             press(MARKUP)
@@ -117,12 +118,14 @@ def test_page_and_metrics_show_queues_and_jobs_as_text(steady_cluster):
 
 
 @in_browser
-def test_page_of_a_namespace_has_only_its_queues_and_no_button_that_revives(steady_cluster, tmp_path):
+def test_page_of_a_namespace_has_only_its_keys_and_queues_and_no_button_that_revives(steady_cluster, tmp_path):
     cluster = steady_cluster(1, 1, shards=4)
     with cluster.client(timeout_s=WAIT_S) as kv, cluster.client(timeout_s=WAIT_S, namespace="shop") as shop:
         jobs_in_each_state(shop, "mail")
         shop.queue("mail").put("second")
         kv.queue("other").put(1)
+        kv.put("user:1", "outside")
+        shop.put("user:2", "inside")
     line = command("web", "--manager", f"{cluster.manager}/shop", "--port", "0")
     with subprocess.Popen(line, env=environment(), stdout=subprocess.PIPE, text=True, cwd=tmp_path) as web:
         try:
@@ -130,6 +133,11 @@ def test_page_of_a_namespace_has_only_its_queues_and_no_button_that_revives(stea
                 page.get_by_role("button", name="mail", exact=True).click()
                 page.locator(".jobs tbody tr").nth(4).wait_for()
                 assert page.locator(".counts tbody td").all_text_contents()[:-1] == ["mail", "shop", "2", "1", "1", "1"]
+                page.get_by_label("Key prefix").fill("user:")
+                button(page, "List").click()
+                page.get_by_text("keys 1 to 1, ").wait_for()
+                assert page.locator(".keys button").all_text_contents() == ["[shop] user:2"]
+                assert page.get_by_label("Namespace", exact=True).is_disabled()
                 assert (page.get_by_text("Revive").count(), errors) == (0, [])
         finally:
             web.terminate()

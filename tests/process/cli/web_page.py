@@ -1,6 +1,7 @@
 """Read the web page, with and without a browser."""
 
 from http.client import HTTPConnection, HTTPResponse
+from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
@@ -20,3 +21,14 @@ def fetch(cluster: LocalCluster, path: str, **headers: str) -> tuple[HTTPRespons
         return response, response.read().decode()
     finally:
         connection.close()
+
+
+def button(within: Any, name: str) -> Any:
+    return within.get_by_role("button", name=name, exact=True)
+
+
+def confirm(page: Any, verb: str) -> None:
+    """Confirm the open dialog twice, before the server can answer, and wait until it has closed."""
+    dialog = page.get_by_role("dialog")
+    button(dialog, verb).evaluate("button => { button.click(); button.click(); }")
+    dialog.wait_for(state="detached")

@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from datetime import datetime, timedelta, timezone
 from html import escape
 from itertools import cycle, groupby
 from typing import Any, Final
@@ -118,10 +119,22 @@ def _affected_writes(entry: TimelineEntry) -> bool:
     return "interrupted" in entry.write_impact or entry.kind in ("lost", "reset")
 
 
+def page_zone() -> timezone:
+    """Return the zone of all times on the page. It is the server's, which the texts of the status use too."""
+    return timezone(timedelta(seconds=time.localtime().tm_gmtoff))
+
+
+def clock_text(unix_s: float) -> str:
+    """Return a time in the `page_zone`, with its date unless that is today."""
+    moment = datetime.fromtimestamp(unix_s, page_zone())
+    is_today = moment.date() == datetime.now(moment.tzinfo).date()
+    return f"{moment:%H:%M:%S}" if is_today else f"{moment:%Y-%m-%d %H:%M:%S}"
+
+
 def timeline(entries: Sequence[TimelineEntry]) -> str:
     """Render the timeline, newest entry first."""
     rows = [
-        f"<li><time>{time.strftime('%H:%M:%S', time.localtime(entry.time_ms / 1000))}</time>{icon(entry.kind)}"
+        f"<li><time>{clock_text(entry.time_ms / 1000)}</time>{icon(entry.kind)}"
         f'<div>{escape(entry.text)}<small class="{"felt" * _affected_writes(entry)}">{entry.write_impact}</small>'
         "</div></li>"
         for entry in reversed(entries)
@@ -145,6 +158,8 @@ def figures(view: View, node: str, op: str) -> str:
 def chart(view: View, node: str, op: str) -> dict[str, Any]:
     """Return the ECharts options: throughput above and latency below, on a shared time axis with event markers."""
     samples = view.samples
+    # ECharts knows only the browser's zone and UTC, so it gets shifted times and shows them as UTC.
+    shift_ms = page_zone().utcoffset(None) // timedelta(milliseconds=1)
     last_ms = view.samples[-1].time_ms if view.samples else 0
     first_ms = min(samples[0].time_ms, last_ms - 30_000) if samples else 0
     totals: defaultdict[str, int] = defaultdict(int)
@@ -158,7 +173,7 @@ def chart(view: View, node: str, op: str) -> dict[str, Any]:
 
     def line(name: str, kind: str, field: int, colour: str, dashes: str) -> dict[str, Any]:
         axis = int(field > 0)
-        points = [(sample.time_ms, sample.speeds.get((node, kind), idle)[field]) for sample in samples]
+        points = [(sample.time_ms + shift_ms, sample.speeds.get((node, kind), idle)[field]) for sample in samples]
         look = {"color": colour, "lineStyle": {"type": dashes}, "symbol": "none"}
         return {"name": name, "type": "line", "data": points, "xAxisIndex": axis, "yAxisIndex": axis, **look}
 
@@ -172,11 +187,12 @@ def chart(view: View, node: str, op: str) -> dict[str, Any]:
             colour = COLOURS[ICONS[entry.kind][1]]
             distance = {"takeover": 12, "fill": 23}.get(entry.kind, 1)
             label = {"formatter": ICONS[entry.kind][0], "color": colour, "distance": distance}
-            marks.append({"xAxis": entry.time_ms, "lineStyle": {"color": colour}, "label": label})
+            marks.append({"xAxis": entry.time_ms + shift_ms, "lineStyle": {"color": colour}, "label": label})
     for place in (0, -1):
         series[place]["markLine"] = {"symbol": "none", "silent": True, "label": {"show": not place}, "data": marks}
     words = {"color": grey, "hideOverlap": True}
-    times = {"type": "time", "min": first_ms, "max": last_ms, "splitNumber": 4, "axisTick": {"show": False}}
+    times = {"type": "time", "min": first_ms + shift_ms, "max": last_ms + shift_ms, "splitNumber": 4}
+    times["axisTick"] = {"show": False}
     times["splitLine"] = {"show": True, "lineStyle": {"color": f"{grey}30"}}
     values = {"axisLabel": words, "splitLine": {"lineStyle": {"color": f"{grey}30"}}, "splitNumber": 3, "nameGap": 12}
     values["nameTextStyle"] = {"color": grey, "align": "right"}
@@ -184,6 +200,7 @@ def chart(view: View, node: str, op: str) -> dict[str, Any]:
     margins = {"left": 66, "right": 28, "outerBoundsMode": "none"}
     return {
         "animation": False,
+        "useUTC": True,
         "tooltip": {"trigger": "axis", "confine": True},
         "axisPointer": {"link": [{"xAxisIndex": "all"}]},
         "legend": {"bottom": 0, "itemWidth": 16, "itemGap": 6, "textStyle": words, "itemStyle": {"opacity": 0}},

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zkv.client import Client
 from zkv.core.placement.initial import natural_order
@@ -20,6 +20,7 @@ from zkv.monitor.canary import Canary
 from zkv.monitor.fault_guards import check_spare_memory, fault_lock
 from zkv.monitor.observer import Observer, View
 from zkv.monitor.summaries import format_duration
+from zkv.monitor.web.dialogs import Dialogs
 from zkv.monitor.web.widgets import button, choice, html, run_blocking, section, set_choices
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.transport.secret import SecretSource
@@ -29,9 +30,14 @@ KILL: Final = "Kill"
 PAUSE: Final = "Pause"
 PARTITION: Final = "Partition"
 DRAIN: Final = "Drain"
-ADD: Final = "Add a node"
-RESTORE: Final = "Restore all"
-ACTIONS: Final = (KILL, PAUSE, PARTITION, DRAIN, ADD, RESTORE)
+FAULTS: Final = (KILL, PAUSE, PARTITION, DRAIN)
+
+
+class Target(NamedTuple):
+    """A node's process, as the visitor saw it. A restart keeps the name, but changes the boot id."""
+
+    name: str
+    boot: str
 
 
 class FaultActions:
@@ -58,23 +64,34 @@ class FaultActions:
             elif self.canary is not None and not on:
                 self.canary.stop()
 
-    def perform(self, action: str, name: str) -> None:
-        """Perform one of `ACTIONS`. `name` is the target node, for the actions that have one."""
+    def inject(self, fault: str, target: Target) -> None:
+        """Apply one of `FAULTS` to a node, if the same process is still up."""
         with self._lock:
-            if action == RESTORE:
-                self._restore_all()
-            elif action == ADD:
-                self._call_launcher(do="add", count=1, zone="")
-            else:
-                self._inject(action, name)
+            self._inject(fault, target)
+        self._observer.expect_change()
+
+    def add_node(self) -> None:
+        """Start one further node."""
+        with self._lock:
+            self._call_launcher(do="add", count=1, zone="")
+        self._observer.expect_change()
+
+    def restore_all(self) -> None:
+        """End all partitions and pauses, and restart the dead nodes."""
+        with self._lock:
+            self._restore_all()
         self._observer.expect_change()
 
     def _call_launcher(self, **request: Any) -> dict[str, Any]:
         return call(self._run_dir, request)
 
-    def _inject(self, action: str, name: str) -> None:
+    def _inject(self, action: str, target: Target) -> None:
+        name = target.name
         with AdminLink(self._kv.manager, secret=self._secret) as link, fault_lock(self._kv):
-            check_spare_memory(link.status())
+            status = link.status()
+            if not any(node["boot"] == target.boot and node["state"] == "up" for node in status["nodes"]):
+                raise UsageError(f"{name} has failed or restarted since you chose it. Nothing was done.")
+            check_spare_memory(status)
             found = self._call_launcher(do="status")
             shard_map = link.map()
             reachable = [node for node in found["status"]["nodes"] if node["up"] and found["heard"][node["name"]]]
@@ -105,24 +122,43 @@ class FaultActions:
 
 
 class FaultsSection:
-    """The fault injection section of one visitor's page."""
+    """The fault injection section of one visitor's page. Only the visitor sets its target."""
 
-    def __init__(self, injector: FaultActions) -> None:
+    def __init__(self, injector: FaultActions, dialogs: Dialogs) -> None:
         self._injector = injector
+        self._dialogs = dialogs
+        self._targets: dict[str, Target] = {}
         with section("Fault injection", "footer") as heading, heading:
             self._node = choice("Target", [])
-            for action in ACTIONS:
-                button(action, partial(self._perform, action))
-            self._load = button("", lambda: run_blocking(injector.set_load, not injector.is_loading))
+            for fault in FAULTS:
+                button(fault, partial(self._ask_to_inject, fault)).bind_enabled_from(self._node, "value", bool)
+            button("Add a node", self._ask_to_add)
+            # Doing one of these twice is the same as doing it once, so they need no confirmation.
+            button("Restore all", partial(run_blocking, injector.restore_all))
+            self._start = button("Start a load", partial(run_blocking, injector.set_load, True))
+            self._stop = button("Stop the load", partial(run_blocking, injector.set_load, False))
             self._result = html().classes("receipt")
 
-    async def _perform(self, action: str) -> None:
-        await run_blocking(self._injector.perform, action, self._node.value)
+    def _ask_to_inject(self, fault: str) -> None:
+        target = self._targets.get(self._node.value)
+        if target is not None:
+            self._dialogs.confirm(
+                f"{fault} {target.name}?",
+                fault,
+                partial(self._injector.inject, fault, target),
+                note="A small load of writes will measure the effect.",
+                then=partial(self._node.set_value, None),
+            )
+
+    def _ask_to_add(self) -> None:
+        self._dialogs.confirm("Add one node to the cluster?", "Add", self._injector.add_node)
 
     def show(self, view: View) -> None:
-        up = {node["name"] for node in view.status.get("nodes", ()) if node["state"] == "up"}
-        set_choices(self._node, sorted(up, key=natural_order))
-        self._load.text = "Stop the load" if self._injector.is_loading else "Start a load"
+        up = [node for node in view.status.get("nodes", ()) if node["state"] == "up"]
+        self._targets = {node["name"]: Target(node["name"], node["boot"]) for node in up}
+        set_choices(self._node, sorted(self._targets, key=natural_order), None)
+        self._start.enabled = not self._injector.is_loading
+        self._stop.enabled = self._injector.is_loading
         canary = self._injector.canary
         if canary is not None:
             parts = [f"<b>{canary.lost} lost</b> of {canary.written:,} writes", f"{canary.errors} errors"]

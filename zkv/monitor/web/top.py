@@ -23,9 +23,10 @@ class TopSection:
             self._notes = html(tag="small")
 
     def show(self, view: View) -> None:
-        """Show the observer's latest lists."""
-        if view.top is not self._shown:
-            top = self._shown = view.top
+        """Show the observer's latest lists, or nothing while they cannot be kept current."""
+        top = view.top if view.is_fresh else {}
+        if top is not self._shown:
+            self._shown = top
             self._tables.content = "".join(map(_table, top_tables(top))) if top else ""
             warnings = (
                 [f'<span class="felt">Warning: {escape(line)}</span>' for line in top_warnings(top)] if top else []
