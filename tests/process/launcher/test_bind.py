@@ -16,6 +16,7 @@ import pytest
 
 from tests.compat import releases
 from tests.process.support import STEADY, WAIT_S, as_flags, command, environment, eventually, run, succeed
+from tests.support.processes import Children
 from zkv import AsyncClient, Client, ZkvError
 from zkv.runtime.client.admin_link import AdminLink
 
@@ -175,6 +176,24 @@ def test_clients_go_on_when_the_container_returns_with_another_address(container
         container.launch("stop")
         container.network.renumber(CONTAINER)
         container.start("--bind=0.0.0.0", "--insecure")
+
+        def read():
+            with suppress(ZkvError):
+                return kv.mget(list(KEYS))
+
+        assert eventually(read, "the keys are read") == list(KEYS.values())
+
+
+def test_client_goes_on_when_the_nodes_no_longer_share_the_addresses_of_the_manager(container):
+    container.start("--bind=0.0.0.0", "--insecure", "--nodes=1")
+    data_dir = container.run_dir / "data"
+    manager = command("manager", f"--state-dir={data_dir}/manager", "--bind=tcp://0.0.0.0:5550", "--insecure")
+    node = command("node", "--name=server1", f"--data-dir={data_dir}/server1", "--insecure")
+    with container.network.entered(CONTAINER), Client(PUBLISHED, WAIT_S) as kv, Children() as children:
+        kv.mput(KEYS)
+        container.launch("stop")
+        children.start_ready("manager", manager)
+        children.start_ready("server1", container.network.command(NEIGHBOUR, [*node, f"--manager={container.manager}"]))
 
         def read():
             with suppress(ZkvError):

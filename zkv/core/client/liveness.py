@@ -146,6 +146,8 @@ class Liveness:
             link.pinged_ms = self.state.now_ms
         link.hello_ms = self.state.now_ms
         self._send_hello(boot)
+        if self.has_local_nodes:  # the cluster may have spread to other machines, which only a new WELCOME shows
+            self.ping_manager()
 
     def silent_ms(self, link: Link, timeout_ms: float) -> float:
         """Return the time at which a pinged node will have been silent for `timeout_ms` plus a round trip.
