@@ -53,6 +53,11 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     "planned_changes": [
         Script(f"elasticity/planned_changes.py --callers {callers}", 150, 900) for callers in (1, 4, 100)
     ],
+    "replicas": [
+        Script(f"elasticity/replicas.py --keys {keys} --callers {callers}", usual_s, 300)
+        for keys, usual_s in ((1000, 10), (1_000_000, 40))
+        for callers in (1, 4, 100)
+    ],
     "maintenance": [Script("elasticity/maintenance.py", 135, 400)],
     "resharding": [Script("elasticity/resharding.py", 200, 400)],
     "cached_reads": [Script("speed/cached_reads.py", 140, 400)],

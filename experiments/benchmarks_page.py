@@ -37,6 +37,7 @@ USED: Final = (
     "contention",
     "failover",
     "planned_changes",
+    "replicas",
     "maintenance",
     "memory",
     "items",
@@ -455,6 +456,17 @@ def planned_changes() -> str:
     return f"{load}\n\n{table(head, rows)}"
 
 
+def replicas() -> str:
+    rows = []
+    for line in sorted(recorded("replicas"), key=lambda line: (line["keys"], line["callers"])):
+        cells = [f"{line['keys']:,}", str(line["callers"])]
+        for change in ("1 to 3", "3 to 1"):
+            cells += [number(line["steps"][change][name]) for name in ("wall_s", "longest_ms")]
+        rows.append([*cells, str(sum(step["failed"] for step in line["steps"].values()))])
+    head = ["keys", "threads", "1 to 3, s", "longest call, ms", "3 to 1, s", "longest call, ms", "failed calls"]
+    return table(head, rows)
+
+
 def maintenance() -> str:
     def cells(ours: Line, theirs: Line) -> list[str]:
         return [ratio(ours["wall_s"]), ratio(ours["cpu_s"]), ratio(ours["cpu_s"] / theirs["cpu_s"])]
@@ -618,6 +630,7 @@ def page() -> str:
         overload,
         failover,
         planned_changes,
+        replicas,
         maintenance,
         memory,
         many_keys,
