@@ -73,8 +73,8 @@ test-slow: $(STAMP) ### Run all slow tests (about an hour)
 test-machines: $(VENV)/.test ### Deploy on three virtual machines, and reboot, pause and switch them off (needs root and qemu)
 	@tests/machines/run $(CURDIR)/$(PY) $(PYTEST)
 
-test-containers: $(VENV)/.test ### Build the image, and run both Compose files beside an application (needs root and podman)
-	@tests/containers/engine $(PY) -m pytest -v --capture=tee-sys --tb=short tests/containers/trials.py $(PYTEST)
+test-containers: $(VENV)/.test ### Build the image, and run its Compose files beside an application (needs root and podman)
+	@tests/containers/engine $(PY) -m pytest -v --capture=tee-sys --tb=short tests/containers/trials.py tests/containers/growing.py $(PYTEST)
 
 test-lowest: $(LOWEST_VENV)/.extras ### Run the tests that can depend on a version, with the lowest that setup.cfg allows
 	@$(MAKE) $(LOWEST) pytest TESTS="tests --ignore tests/experiments --ignore $(ADAPTER_TESTS)"

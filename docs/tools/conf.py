@@ -41,6 +41,7 @@ NAVIGATION: Final = {
             "docs/operating/production",
             "docs/operating/sizing",
             "docs/operating/containers",
+            "docs/operating/growing",
             "docs/operating/deploy",
             "docs/operating/kubernetes",
             "docs/operating/managers",
