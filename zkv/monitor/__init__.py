@@ -8,6 +8,7 @@ denials        the requests that were refused for the lack of a right, by user
 top            the hottest and largest keys, and the share of each namespace and user
 problems       the conditions that need an operator, and that the health does not show
 standbys       polls the standby managers
+unmanaged      what the nodes serve while no manager responds
 queues         polls the work queues
 job_text       describes queues and jobs
 canary         a small write load that detects lost writes, duplicated writes and stalls

@@ -18,8 +18,10 @@ from zkv.errors import ZkvError
 from zkv.monitor.rates import Rate, combine_rates, rates_between
 from zkv.monitor.summaries import Summarizer, TimelineEntry
 from zkv.monitor.top import combine_usage, usage_reports
+from zkv.monitor.unmanaged import unserved_shards
 from zkv.runtime.clock import now_ms
 from zkv.text.labels import operation_word
+from zkv.text.unmanaged import describe_service
 
 POLL_S: Final = 1.0
 FAST_POLL_S: Final = 0.25
@@ -77,6 +79,8 @@ class View:
     summary: str = "connecting to the cluster"
     is_fresh: bool = False
     """Whether the manager replied to the last poll. If not, the status, map and timeline are stale."""
+    unserved_shards: Sequence[int] | None = None
+    """While no manager replies but some node does, the shards that the nodes do not serve; otherwise None."""
     status: dict[str, Any] = field(default_factory=dict)
     map: ShardMap = field(default_factory=ShardMap.empty)
     reports: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
@@ -101,6 +105,8 @@ class Observer:
         self.view = View()
         self._summarizer = Summarizer()
         self._last_event = 0
+        self._outage = ""
+        """Why the manager failed to reply to the last poll that it missed."""
         self._wakeup = threading.Event()
         self._fast_until_s = 0.0
         self._top_ms = 0
@@ -127,9 +133,17 @@ class Observer:
         except ZkvError as error:
             if self.view.is_fresh:
                 logging.getLogger(__name__).warning("the status is no longer current: %s", error)
-            view = self.view = replace(self.view, summary=str(error).partition(": start ")[0], is_fresh=False)
+            self._outage = str(error).partition(": start ")[0]
+            view = self.view = self._without_manager(self.view, self.view.unserved_shards)
         if view.status and (not view.samples or abs(now_ms - view.samples[-1].time_ms) >= 900 * POLL_S):
             self.view = self._poll_nodes(view, now_ms)
+
+    def _without_manager(self, view: View, unserved: Sequence[int] | None) -> View:
+        """Return the view of a cluster whose manager has not replied. `unserved` is as in `View`."""
+        summary = self._outage
+        if unserved is not None:
+            summary = f"{describe_service(len(view.map.shards), len(unserved))} ({self._outage})"
+        return replace(view, summary=summary, is_fresh=False, unserved_shards=unserved)
 
     def _poll_manager(self, view: View, now_ms: int) -> View:
         status = self._source.status()
@@ -151,6 +165,7 @@ class Observer:
             view,
             summary=self._summarizer.summarize(status, now_ms),
             is_fresh=True,
+            unserved_shards=None,
             status=status,
             map=view.map if view.map.version == status["map_version"] else self._source.map(),
             timeline=tuple(self._summarizer.timeline),
@@ -170,6 +185,8 @@ class Observer:
         names = {node["boot"]: node["name"] for node in view.status["nodes"] if node["state"] == "up"}
         reports = self._source.timings(view.status, NODE_TIMEOUT_S, census_age_ms=self._census_age_ms(view, now_ms))
         view = _with_usage(view, reports)
+        if not view.is_fresh:
+            view = self._without_manager(view, unserved_shards(view.map, reports) if reports else None)
         rates: dict[tuple[str, str], list[Rate]] = {}
         for boot in reports.keys() & view.reports:
             for op, rate in rates_between(view.reports[boot], reports[boot]).items():

@@ -4,6 +4,7 @@ render          values as text or JSON; tables, sizes and counts
 cluster         the manager's replies: status, shard map, rebalances, advice and events
 labels          the words of the manual for operations, rejections and events
 next_steps      what to do about a cluster that is not healthy
+unmanaged       the status of a cluster whose manager does not respond
 backups         the state of automatic backups
 dates           a cluster time that differs from the date
 stale_copies    the copies from which lost shards can continue

@@ -316,8 +316,7 @@ def _only_manager(status: Mapping[str, Any]) -> list[str]:
         if "standbys" not in status or len({endpoint.rpartition(":")[0] for endpoint in endpoints}) > 1:
             return []
     return [
-        "the manager has NO STANDBY on another host: while its host is down, new clients cannot connect, and shards "
-        "with a replica there accept no writes"
+        "the manager has NO STANDBY on another host: while its host is down, shards with a replica there are not served"
     ]
 
 

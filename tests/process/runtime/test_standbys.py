@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.process, pytest.mark.skipif(bool(missing("etcd")), rea
 
 
 def test_standby_takes_over_after_each_kind_of_leader_failure(namespaces: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zkv.runtime.client.admin_link._STANDBYS_S", WAIT_S)
+    monkeypatch.setattr("zkv.runtime.client.admin_link._REPLY_S", WAIT_S)
     with Cluster(shards=16) as cluster:
         standby = next(endpoint for name, endpoint in cluster.endpoints.items() if name != cluster.leader())
         status = json.loads(run("admin", "status", "--json", f"--manager={standby}").stdout)
@@ -57,7 +57,7 @@ def test_standby_takes_over_after_each_kind_of_leader_failure(namespaces: Any, m
 
 
 def test_status_names_a_missing_standby_without_waiting_for_it(namespaces: Any, monkeypatch: Any) -> None:
-    monkeypatch.setattr("zkv.runtime.client.admin_link._STANDBYS_S", 3600)
+    monkeypatch.setattr("zkv.runtime.client.admin_link._REPLY_S", 3600)
     with Cluster(shards=16) as cluster:
         leader = cluster.leader()
         dead, living = (name for name in cluster.endpoints if name != leader)

@@ -83,6 +83,12 @@ class Screen:
         """Redraw the screen."""
         self._live.update(dashboard(status, bars, events), refresh=True)
 
+    def show_text(self, text: str) -> None:
+        """Replace the status with plain text."""
+        from rich.text import Text
+
+        self._live.update(Text(text), refresh=True)
+
     def __enter__(self) -> Screen:
         self._live.__enter__()
         return self

@@ -94,6 +94,9 @@ class Metrics(Collector):
     def collect(self) -> Iterator[Metric]:
         view = self._view
         yield _family("manager_up", "Whether a manager replied to the last poll.", [], [[view.is_fresh]])
+        if view.unserved_shards is not None:
+            text = "While no manager replies, the shards that the nodes do not serve."
+            yield _family("unmanaged_unserved_shards", text, [], [[len(view.unserved_shards)]])
         yield from top_metrics(view.top, with_keys=self._with_keys)
         shown = shown_nodes(view.status) if view.status else []  # it is empty until the manager has replied
         # If several members have the same name, prefer the one that is up.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
@@ -44,7 +44,7 @@ from zkv.core.protocol.messages import (
     read,
 )
 from zkv.core.settings import ClusterSettings, managers_in
-from zkv.core.shardmap import DEAD, ShardMap
+from zkv.core.shardmap import DEAD, UP, ShardMap
 from zkv.errors import (
     AccessDenied,
     ManagerUnreachable,
@@ -56,7 +56,7 @@ from zkv.errors import (
     unreachable,
 )
 from zkv.migrations import release_0_7
-from zkv.runtime.client.discovery import find_location, find_secret, local_secret
+from zkv.runtime.client.discovery import find_location, find_secret, local_nodes, local_secret
 from zkv.runtime.clock import now_s
 from zkv.runtime.parent_process import random_id
 from zkv.runtime.transport import address_selection, sockets
@@ -72,8 +72,8 @@ _PROBE_S: Final = 0.1
 """How long to wait for a connection before probing the endpoint to find out why there is none."""
 _TIME_EXCHANGES: Final = 3
 """How often cluster time is requested at most, if each exchange is slow."""
-_STANDBYS_S: Final = 1.0
-"""How long standby managers have to report their versions. The list of managers may include some that have exited."""
+_REPLY_S: Final = 1.0
+"""How long a standby manager, or a node of a cluster without a manager, has to reply before it counts as missing."""
 _ADOPT_TRIES: Final = 50
 _ADOPT_PAUSE_S: Final = 0.2
 _PLANNING_S: Final = 120
@@ -202,18 +202,18 @@ class AdminLink:
         configured = managers_in(self._endpoint)
         leader = self._links.leaders.current
         others = set(configured)
-        for reply in self._ask_all({random_id(): leader}, LeaderPull(), wire.LEADER, self._timeout_s).values():
+        for reply in self._ask_all({random_id(): leader}, LeaderPull(), (wire.LEADER,), self._timeout_s).values():
             others.update(_parse(partial(read, Leader), reply).managers)
         others -= {status["leader"], leader}
         # A manager may be known under several addresses. Its boot id identifies it, and a configured address names it.
         endpoints = {random_id(): endpoint for endpoint in sorted(others, key=lambda name: name not in configured)}
-        roles = self._ask_all(endpoints, LeaderPull(), wire.LEADER, _STANDBYS_S)
+        roles = self._ask_all(endpoints, LeaderPull(), (wire.LEADER,), _REPLY_S)
         addresses: dict[int, int] = {}
         for address in endpoints:
             if address in roles and not _parse(partial(read, Leader), roles[address]).leads:
                 addresses.setdefault(wire.decode_header(roles[address]).sender, address)
         standbys = {address: endpoints[address] for address in addresses.values()}
-        replies = self._ask_all(standbys, VersionPull(), wire.VERSION, _STANDBYS_S)
+        replies = self._ask_all(standbys, VersionPull(), (wire.VERSION,), _REPLY_S)
         running = [
             {"endpoint": standbys[address], "version": _parse(partial(read, Version), reply).version}
             for address, reply in replies.items()
@@ -223,12 +223,32 @@ class AdminLink:
             silent.intersection_update(configured)
         return Standbys(sorted(running, key=lambda standby: standby["endpoint"]), sorted(silent))
 
+    def ask_nodes(self) -> tuple[ShardMap, dict[str, dict[str, Any]]]:
+        """Return the newest map that the nodes have, and their reports as for `timings`. This needs no manager.
+
+        The map is empty if no address of this link leads to a node, or to a standby that knows the map.
+        Raises ProtocolError.
+        """
+        known = dict.fromkeys([*managers_in(self._endpoint), *local_nodes(self._endpoint)])
+        endpoints = {random_id(): endpoint for endpoint in known}
+        replies = self._ask_all(endpoints, MapPull(), (wire.MAP, wire.LEADER), _REPLY_S)
+        if not _newest_map(replies.values()).version:  # a standby that cannot reach its store gives clients the map
+            standbys = {address: endpoints[address] for address in replies}
+            replies = self._ask_all(standbys, ClientHello(__version__), (wire.MAP,), _REPLY_S)
+        first = _newest_map(replies.values())
+        later = self._ask_all(_running(first), MapPull(), (wire.MAP,), _REPLY_S)
+        newest = _newest_map(later.values(), first)
+        responding = {boot: at for boot, at in _running(newest).items() if boot in later or boot not in first.members}
+        requests = {boot: encode(StatusPull(), 0, random_id(), boot, 0) for boot in responding}
+        reports = self._request_each(responding, requests, (wire.STATUS,), _REPLY_S, probes=True)
+        return newest, {f"{boot:016x}": _parse(partial(read, Status), reply).report for boot, reply in reports.items()}
+
     def _ask_all(
-        self, endpoints: dict[int, str], request: tuple[Any, ...], kind: int, wait_s: float
+        self, endpoints: dict[int, str], request: tuple[Any, ...], kinds: Container[int | None], wait_s: float
     ) -> dict[int, bytes]:
         """Like `_request_each`, with one request for all. It does not wait for ports that refuse connections."""
         requests = dict.fromkeys(endpoints, encode(request, 0, 0, 0, 0))
-        return self._request_each(endpoints, requests, (kind,), wait_s, probes=True)
+        return self._request_each(endpoints, requests, kinds, wait_s, probes=True)
 
     def _request_each(
         self,
@@ -274,7 +294,7 @@ class AdminLink:
 
     def map(self) -> ShardMap:
         """Return the current shard map. Raises ManagerUnreachable or ProtocolError."""
-        return _parse(lambda frame: ShardMap.from_wire(wire.decode_body(frame)), self._exchange(MapPull(), wire.MAP))
+        return _parse(_read_map, self._exchange(MapPull(), wire.MAP))
 
     def cluster_ms(self) -> int:
         """Return the cluster time, on which expiry is based, in milliseconds since the Unix epoch; 0 if it is not known
@@ -600,6 +620,26 @@ class AdminLink:
         if code != wire.NO_STATE:
             raise ProtocolError(f"the manager at {self._endpoint} refused the request: {text}")
         return text
+
+
+def _read_map(frame: bytes) -> ShardMap:
+    return ShardMap.from_wire(wire.decode_body(frame))
+
+
+def _newest_map(replies: Iterable[bytes], known: ShardMap | None = None) -> ShardMap:
+    """Return the newest map among `known` and the `replies`. Maps of another cluster than the first are ignored."""
+    newest = known or ShardMap.empty()
+    for reply in replies:
+        header = wire.decode_header(reply)
+        is_other_cluster = newest.version and header.cluster != newest.cluster
+        if header.kind == wire.MAP and header.map_version > newest.version and not is_other_cluster:
+            newest = _parse(_read_map, reply)
+    return newest
+
+
+def _running(map: ShardMap) -> dict[int, str]:
+    """Return the endpoints of the members that are up, by boot id."""
+    return {boot: member.endpoint for boot, member in map.members.items() if member.state == UP}
 
 
 def _record_if_closed(endpoint: str, address: int, closed: list[int]) -> None:

@@ -83,6 +83,7 @@ class ClientFrames:
             waiting = {
                 "lag_bytes": sum(stream.bytes for stream in behind),
                 "lag_ms": max((state.now_ms - stream.progress_ms for stream in behind), default=0.0),
+                "active_shards": sorted(self.primary.active),
                 "thin_shards": self.primary.thin_shards,
                 "lasting_bytes": self.memory.lasting_bytes(),
                 "refused": state.stats.refused,
