@@ -38,7 +38,7 @@ def next_steps(status: Mapping[str, Any]) -> list[str]:
     if status.get("missing_standbys"):
         steps.append(
             f"start the missing standby managers{_restart_hint(status)}; if you have retired them, list only the "
-            "others in ZKV_MANAGER"
+            "others in ZKV_MANAGER, under the addresses above"
         )
     return [f"what to do: {step}" for step in steps]
 

@@ -64,7 +64,11 @@ def test_status_names_a_missing_standby_without_waiting_for_it(namespaces: Any, 
         cluster.strike(dead, "killed")
         cluster.processes[dead].wait()
         retired = f"{cluster.endpoints[leader]},{cluster.endpoints[living]}"
-        for managers, silent in ((cluster.managers, [dead]), (cluster.endpoints[leader], [dead]), (retired, [])):
+        nodes = ",".join(node["endpoint"] for node in cluster.link.status()["nodes"])
+        cluster.strike("server1", "killed")
+        cluster.processes["server1"].wait()
+        lists = {cluster.managers: [dead], f"{cluster.endpoints[leader]},{nodes}": [dead], retired: []}
+        for managers, silent in lists.items():
             with AdminLink(managers, WAIT_S) as link:
                 standbys = link.standbys(link.status())
             assert standbys.running == [{"endpoint": cluster.endpoints[living], "version": __version__}]

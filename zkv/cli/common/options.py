@@ -209,10 +209,7 @@ def _describe_unreachable(error: ManagerUnreachable) -> str:
     if advice and is_launched(error.endpoint or ""):
         return f"{problem}{NOT_LISTENING}: restart the manager with `zkv launch restart manager`"
     if advice and error.endpoint == DEFAULT_MANAGER:
-        return (
-            f"no manager answers at {DEFAULT_MANAGER}: start a cluster with `{START_COMMAND}`, or only the manager if "
-            "you have started nodes yourself and they still run"
-        )
+        return f"no manager answers at {DEFAULT_MANAGER}: if no nodes run, start a cluster with `{START_COMMAND}`"
     return str(error)
 
 

@@ -74,6 +74,8 @@ _TIME_EXCHANGES: Final = 3
 """How often cluster time is requested at most, if each exchange is slow."""
 _REPLY_S: Final = 1.0
 """How long a standby manager, or a node of a cluster without a manager, has to reply before it counts as missing."""
+_GREETINGS: Final = (wire.WELCOME, wire.LEADER, wire.INTRODUCTION, wire.HELLO_ACK)
+"""The replies to a client's HELLO: of the leader, of a standby, and of nodes."""
 _ADOPT_TRIES: Final = 50
 _ADOPT_PAUSE_S: Final = 0.2
 _PLANNING_S: Final = 120
@@ -201,27 +203,29 @@ class AdminLink:
             return Standbys([], [])
         configured = managers_in(self._endpoint)
         leader = self._links.leaders.current
-        others = set(configured)
+        listed: set[str] = set()
         for reply in self._ask_all({random_id(): leader}, LeaderPull(), (wire.LEADER,), self._timeout_s).values():
-            others.update(_parse(partial(read, Leader), reply).managers)
-        others -= {status["leader"], leader}
-        # A manager may be known under several addresses. Its boot id identifies it, and a configured address names it.
+            listed.update(_parse(partial(read, Leader), reply).managers)
+        others = listed.union(configured) - {status["leader"], leader}
+        # A configured address may be a node's, or a second one of a manager. Every process replies to a HELLO.
         endpoints = {random_id(): endpoint for endpoint in sorted(others, key=lambda name: name not in configured)}
-        roles = self._ask_all(endpoints, LeaderPull(), (wire.LEADER,), _REPLY_S)
+        greetings = self._ask_all(endpoints, ClientHello(__version__), _GREETINGS, _REPLY_S)
         addresses: dict[int, int] = {}
-        for address in endpoints:
-            if address in roles and not _parse(partial(read, Leader), roles[address]).leads:
-                addresses.setdefault(wire.decode_header(roles[address]).sender, address)
+        for address in filter(greetings.__contains__, endpoints):
+            header = wire.decode_header(greetings[address])
+            if header.kind == wire.LEADER:  # the leader replies with WELCOME
+                addresses.setdefault(header.sender, address)
         standbys = {address: endpoints[address] for address in addresses.values()}
         replies = self._ask_all(standbys, VersionPull(), (wire.VERSION,), _REPLY_S)
         running = [
             {"endpoint": standbys[address], "version": _parse(partial(read, Version), reply).version}
             for address, reply in replies.items()
         ]
-        silent = {endpoint for address, endpoint in endpoints.items() if address not in roles}
-        if len(configured) > 1:  # the leader also lists the managers that an operator has retired
-            silent.intersection_update(configured)
-        return Standbys(sorted(running, key=lambda standby: standby["endpoint"]), sorted(silent))
+        silent = {endpoint for address, endpoint in endpoints.items() if address not in greetings}
+        # The leader also lists retired managers. If the configured addresses name several, those are all there are.
+        is_configured = len(listed.intersection(configured)) > 1
+        missing = silent.intersection(listed, configured if is_configured else listed)
+        return Standbys(sorted(running, key=lambda standby: standby["endpoint"]), sorted(missing))
 
     def ask_nodes(self) -> tuple[ShardMap, dict[str, dict[str, Any]]]:
         """Return the newest map that the nodes have, and their reports as for `timings`. This needs no manager.
