@@ -54,8 +54,8 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
         Script(f"elasticity/planned_changes.py --callers {callers}", 150, 900) for callers in (1, 4, 100)
     ],
     "replicas": [
-        Script(f"elasticity/replicas.py --keys {keys} --callers {callers}", usual_s, 300)
-        for keys, usual_s in ((1000, 10), (1_000_000, 40))
+        Script(f"elasticity/replicas.py --keys {keys} --callers {callers}", usual_s, 900)
+        for keys, usual_s in ((1000, 10), (1_000_000, 90))
         for callers in (1, 4, 100)
     ],
     "maintenance": [Script("elasticity/maintenance.py", 135, 400)],

@@ -60,7 +60,7 @@ def change(link: AdminLink, replicas: int, calls_between: CallsBetween) -> dict[
 @experiment(__doc__)
 @click.option("--keys", type=click.IntRange(0), default=1_000_000, show_default=True, help="With values of 100 bytes.")
 @click.option("--callers", type=click.IntRange(1), default=4, show_default=True, help="Threads of the client.")
-@announced(40)
+@announced(90)
 def main(keys: int, callers: int) -> None:
     steps = {}
     with stored_cluster(1, 1, shards=1) as cluster, AdminLink(cluster.manager, timeout_s=30) as link:
