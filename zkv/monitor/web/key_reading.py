@@ -48,6 +48,7 @@ class KeyState(NamedTuple):
     """The kind of a collection, or 0."""
     ttl_s: float = inf
     read_bytes: int = 0
+    """The size of the value if it had to be read again. The first read does not count, so it delays no refresh."""
 
 
 class ItemCursor(NamedTuple):
@@ -86,6 +87,8 @@ def read_key(kv: Client, key: Key, known: KeyState | None) -> KeyState | None:
         state = known._replace(read_bytes=0)
     elif entry := kv.entry(key):
         state = _state_of(entry.version, entry.value)
+        if known is None:
+            state = state._replace(read_bytes=0)
     else:
         return None
     ttl_s = kv.ttl(key)
