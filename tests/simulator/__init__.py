@@ -19,6 +19,7 @@ A seed determines the whole run, so every failure can be replayed with `python -
 - `direct_loop`: the steps in which a node serves only those connections, and gets no events.
 - `defragmenter`: the defragmentation of the nodes' stores between their steps.
 - `bandwidth`, `cpu_model`: optional models of limited bandwidth and processor time.
+- `newcomers`: clients that start from the addresses of nodes, without a manager.
 - `scan_watch_clients`: clients that scan and watch all keys.
 - `waiting_client`: what the production code that waits needs of a simulated client.
 - `checks`: the safety checks. `tests.checkers.linearizability` checks the clients' history at the end.

@@ -60,6 +60,8 @@ USUAL_DRIFT: Final = 0.01
 """The drift of correct clocks."""
 RIVAL_PID: Final = "rival"
 """The name of the *rival*: a second manager that runs on a copy of the state."""
+MANAGER_ENDPOINT: Final = "tcp://manager:1"
+"""The endpoint that nodes name as that of their manager."""
 OUTBOX_FRAMES: Final = 256
 """How many frames a link queues while it is not connected."""
 
@@ -252,7 +254,14 @@ class SimCluster:
         """Return the core for a new node process, connected to the checks."""
         has_wal = self.drives is not None or self.has_wals
         core = self.node_class(
-            name, boot, endpoint, bound=not self.forwarded, stack=1, disk=has_wal, key_rules=LIBRARY_RULES
+            name,
+            boot,
+            endpoint,
+            bound=not self.forwarded,
+            stack=1,
+            disk=has_wal,
+            list_managers=lambda: [MANAGER_ENDPOINT],
+            key_rules=LIBRARY_RULES,
         )
         if isinstance(core, CheckedNode):
             core.on_request_seen = self._record_request

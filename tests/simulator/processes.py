@@ -581,11 +581,15 @@ class ClientProcess(SimulatedProcess):
         fast = self.core.send_fast(call, now_ms) if self.fast_path_rng.random() < 0.8 else None
         if fast is not None:
             self.sim.counters["calls on the fast path"] += 1
-            self.sim.from_client(self, *fast)
+            self.send(*fast)
             self.wake_at(self.core.next_wake_ms)
         else:
             self.core.submit(call)
             self.wake_in(0.0)
+
+    def send(self, address: int | bytes, frame: bytes) -> None:
+        """Send a frame of the core."""
+        self.sim.from_client(self, address, frame)
 
     def step(self) -> None:
         core = self.stepped_core = self.core
@@ -607,7 +611,7 @@ class ClientProcess(SimulatedProcess):
             self.sim.counters["calls completed on the fast path"] += 1
         else:
             for address, frame in core.step(frames, self.now_ms()):
-                self.sim.from_client(self, address, frame)
+                self.send(address, frame)
                 self.sim.counters["requests of fast batches"] += core.fast_batches.call is not None
         for peer in core.pending_peers.to_probe:
             self.sim.ports.probe_for_client(self, peer)

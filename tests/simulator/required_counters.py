@@ -11,6 +11,7 @@ from tests.simulator.checks.rule_coverage import RULE_COUNTERS
 from tests.simulator.composition import BULK, PARTS
 from tests.simulator.defragmenter import DEFRAGMENTED
 from tests.simulator.direct import DIRECT_COUNTERS
+from tests.simulator.newcomers import NEWCOMER_COUNTERS
 from tests.simulator.processes import op_counter
 from tests.simulator.variants import limiter_run, transaction_run
 from zkv.core import operations
@@ -22,6 +23,7 @@ REQUIRED_COUNTERS: Final = (
     *FAST_PATH_COUNTERS.values(),
     *QUIET_COUNTERS.values(),
     *DIRECT_COUNTERS,
+    *NEWCOMER_COUNTERS,
     DEFRAGMENTED,
     "long values",
     "managers restarted without a reboot",

@@ -35,6 +35,7 @@ from tests.simulator.faults.overrides import (
 )
 from tests.simulator.faults.setting_changes import SettingChanges
 from tests.simulator.faults.slow_disks import SlowDisks
+from tests.simulator.newcomers import Newcomer
 from tests.simulator.processes import ClientProcess, NodeProcess
 from tests.simulator.scan_watch_clients import Scanner, Watcher, start_watchers
 from tests.simulator.workload import READS, WRITES, SimulatedWorkload
@@ -313,6 +314,7 @@ class SimRun:
             sim.processes[client.pid] = client
             self.clients.append(client)
             self.watchers += start_watchers(sim, client, lambda: self.in_fault_phase)
+        self._schedule_newcomer()
         self.faults.begin()
         self.slow_disks.begin()
         SettingChanges(sim, lambda: self.in_fault_phase).begin()
@@ -345,6 +347,21 @@ class SimRun:
             sim.run(sim.clock.now_ms + 50.0)
 
     # --- Workload -----------------------------------------------------------------------------------------------------
+
+    def _schedule_newcomer(self) -> None:
+        """Start one more client amid the faults. It cannot reach the manager at first, and sometimes never."""
+        sim = self.sim
+        rng = random.Random(f"{self.seed} newcomer")
+
+        def start() -> None:
+            if self.in_fault_phase:
+                client = Newcomer.with_random_list(sim, "client-new", rng)
+                self.clients.append(client)
+                self._next_call(client)
+                if rng.random() < 0.5:
+                    sim.clock.after(rng.uniform(0.0, 1000.0), lambda: setattr(client, "is_cut_off", False))
+
+        sim.clock.after(rng.uniform(0.0, 0.8) * self.fault_phase_ms, start)
 
     def _calls_singly(self, client: ClientProcess) -> bool:
         """Return whether a client makes one call at a time, on one key. Only such calls take the fast path."""

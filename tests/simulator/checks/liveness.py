@@ -12,7 +12,8 @@ from tests.simulator.checks.replica_counts import describe_lag
 from tests.simulator.checks.tombstones import check_tombstones_dropped
 from tests.simulator.checks.true_health import check_stalls_end
 from tests.simulator.cluster import SimCluster
-from tests.simulator.processes import ClientProcess
+from tests.simulator.newcomers import CAUGHT_UP, Newcomer
+from tests.simulator.processes import ClientProcess, NodeProcess
 from tests.simulator.scan_watch_clients import Watcher
 from tests.simulator.workload import SimulatedWorkload
 from zkv.core import operations
@@ -91,7 +92,7 @@ class Liveness:
         """Check that the cluster fails over from a primary that stops responding, without proof of its death.
 
         A backup also pauses briefly, so that it is suspected at the moment when the primary is marked down. Every shard
-        that has a copy left must be served again.
+        that has a copy left must be served again, also to a client that has never reached the manager (SAFETY 75).
         """
         sim = self.sim
         settings = self.sim.settings
@@ -100,6 +101,8 @@ class Liveness:
         pairs = [members for members in sets if len(members) > 1 and all(sim.by_boot[boot].alive for boot in members)]
         if not pairs or not isinstance(reader, ClientProcess):
             return
+        newcomer = Newcomer.with_random_list(sim, "newcomer", random.Random(f"{sim.seed} last newcomer"))
+        self._check_reads(newcomer, None, "to a client that starts without a manager")
         # Prefer a primary with few peers, so that few other events prompt the manager to reconsider.
         sharing = {
             members: len(set().union(*(replica_set for replica_set in sets if members[0] in replica_set)))
@@ -114,16 +117,21 @@ class Liveness:
         absent.pause()
         sim.run(sim.clock.now_ms + early_ms + late_ms)
         absent.resume()
+        self._check_reads(reader, gone, f"since {gone.pid} stopped responding")
+        sim.counters["nodes that stopped responding permanently"] += 1
+        self._check_reads(newcomer, gone, "to a client without a manager that has missed a failover")
+        sim.counters[CAUGHT_UP] += 1
+
+    def _check_reads(self, client: ClientProcess, gone: NodeProcess | None, situation: str) -> None:
+        """Check that a client can soon read every key that has a copy on a running node other than `gone`."""
+        sim = self.sim
         until_ms = sim.clock.now_ms + RECOVERY_MS
         keys = [key for key in self.run.all_keys() if not sim.is_lost(key, without=gone)]
-        while keys and not self._read_all(reader, keys):
+        while keys and not self._read_all(client, keys):
             if sim.clock.now_ms > until_ms:
                 raise Violation(
-                    "unavailable",
-                    f"the cluster does not serve reads since {gone.pid} stopped responding: "
-                    f"{self.run.describe_cluster()}",
+                    "unavailable", f"the cluster does not serve reads {situation}: {self.run.describe_cluster()}"
                 )
-        sim.counters["nodes that stopped responding permanently"] += 1
 
     def _read_all(self, client: ClientProcess, keys: list[str]) -> bool:
         """Read all `keys` in one call, and return whether every read succeeded."""
