@@ -28,6 +28,7 @@ from tests.mutations import (  # noqa: F401  # each registers its mutations
     health,
     hosts,
     identity,
+    introductions,
     loads,
     missing_keys,
     namespaces,

@@ -51,7 +51,7 @@ def parse_location(text: str, name: str = "manager") -> Location:
     """Parse a cluster address. Raises SettingError, whose message refers to the text as `name`."""
     invalid = SettingError(
         f"{name} is {text!r}: write zkv://HOST:PORT, tcp://HOST:PORT or HOST:PORT, for example 127.0.0.1:5550; "
-        "separate several managers with commas"
+        "separate several addresses with commas"
     )
     if not isinstance(text, str):
         raise invalid

@@ -104,6 +104,7 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     72: ("planned stops", "handovers confirmed"),
     73: ("bank totals checked in dumps", "dump moments checked"),  # the launcher's part is not simulated
     74: ("replicas raised", "replicas lowered", "min_in_sync raised", "min_in_sync lowered"),
+    75: ("clients started without a manager", "failovers followed without a manager"),
 }
 """Rule number -> the names of its counters in `SimCluster.counters`."""
 

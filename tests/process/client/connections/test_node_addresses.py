@@ -5,8 +5,10 @@ import socket
 
 import pytest
 
-from tests.process.support import NO_FAILOVER, WAIT_S, cluster_of_module, eventually, succeed
+from tests.process.support import NO_FAILOVER, WAIT_S, cluster_of_module, command, eventually, succeed
+from tests.support.processes import Children
 from zkv import AccessDenied, AsyncClient, Client, ManagerUnreachable
+from zkv.launcher.services import with_password
 from zkv.runtime.client.admin_link import AdminLink
 
 pytestmark = [pytest.mark.process, pytest.mark.every_commit]
@@ -52,6 +54,18 @@ def test_programs_and_commands_find_the_nodes_of_a_local_cluster(orphaned, monke
     monkeypatch.setenv("ZKV_RUN_DIR", str(orphaned.run_dir))
     assert asyncio.run(read()) == 3
     assert "7" in succeed("client", "get", "key7", ZKV_RUN_DIR=str(orphaned.run_dir))
+
+
+def test_worker_and_gateway_start_without_a_manager(orphaned):
+    redis = pytest.importorskip("redis")
+    flags = f"--manager={orphaned.manager},{orphaned.addresses[0]}", f"--secret={orphaned.secret}"
+    with orphaned.client(timeout_s=WAIT_S) as kv, Children() as children:
+        kv.queue("numbers").put(-1)
+        succeed("worker", "numbers", "builtins:abs", "--burst", *flags)
+        assert not any(kv.queue("numbers").counts().values())
+        _, address = children.start_ready("gateway", command("gateway", "--bind=127.0.0.1:0", *flags))
+        with redis.Redis.from_url(with_password(address, orphaned.secret), socket_timeout=WAIT_S) as connection:
+            assert connection.incr("count") == 1
 
 
 def test_user_starts_from_a_node_and_keeps_its_limits(orphaned):
