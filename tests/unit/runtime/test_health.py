@@ -25,21 +25,21 @@ def await_report(path, health):
 
 
 @pytest.mark.parametrize(
-    ("report", "age_s", "statuses"),
+    ("report", "age_s", "status"),
     [
-        (HEALTHY, 0, (0, 0)),
-        (STARTING, 0, (1, 0)),
-        ("", 0, (1, 1)),
-        (None, 0, (1, 1)),
-        (HEALTHY, 2 * SILENCE_S, (1, 1)),
-        (HEALTHY, -3600, (1, 1)),
+        (HEALTHY, 0, 0),
+        (STARTING, 0, 1),
+        ("", 0, 1),
+        (None, 0, 1),
+        (HEALTHY, 2 * SILENCE_S, 1),
+        (HEALTHY, -3600, 1),
     ],
 )
-def test_check_needs_a_recent_report_and_without_alive_a_good_one(path, report, age_s, statuses):
+def test_check_needs_a_recent_report_that_says_healthy(path, report, age_s, status):
     if report is not None:
         path.write_text(report)
         os.utime(path, (time.time() - age_s,) * 2)
-    assert (check.main([]), check.main(["--alive"])) == statuses
+    assert check.main() == status
 
 
 def test_script_imports_neither_zkv_nor_typing(path):

@@ -1,7 +1,5 @@
 """Print the health of the process that reports to ZKV_HEALTH_FILE, and exit with status 0 only if it is healthy.
 
-With --alive, any recent report is enough, because a restart does not help a process that waits for others.
-
 An engine runs this file every few seconds, with `python -I -S`. It therefore imports neither zkv nor `typing`.
 """
 
@@ -30,16 +28,11 @@ def read_health(path: str) -> str:
     return report
 
 
-def main(arguments: list[str]) -> int:
-    if arguments not in ([], ["--alive"]):
-        print("The only option is --alive.", file=sys.stderr)
-        return 2
+def main() -> int:
     health = read_health(os.environ.get(HEALTH_FILE_ENV, ""))
     print(health)
-    if arguments:
-        return 1 if health.startswith(SILENT) else 0
     return 0 if health == HEALTHY else 1
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(main())

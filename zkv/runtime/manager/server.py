@@ -24,6 +24,7 @@ from zkv.core.manager.manager import Manager
 from zkv.core.manager.state.given_settings import GivenSettings
 from zkv.core.manager.state.pages import StatePages
 from zkv.core.settings import RESET_WARNING, WILDCARDS, ManagerConfig, join_endpoint, split_endpoint
+from zkv.core.shardmap import UP
 from zkv.core.users import UserTable
 from zkv.errors import SettingError
 from zkv.runtime.clock import now_ms
@@ -287,7 +288,8 @@ def _health_of(ownership: SoleOwnership | ElectedOwnership) -> str:
         return HEALTHY  # a standby
     if not manager.serves_all_shards:
         return "not every shard is served: see `zkv status`"
-    in_sync = min(len(shard.replicas) for shard in manager.map.shards)
+    up = {boot for boot, member in manager.map.members.items() if member.state == UP}
+    in_sync = min(len(up.intersection(replicas)) for replicas in {shard.replicas for shard in manager.map.shards})
     if in_sync < manager.settings.min_in_sync:
         return "some shards have too few replicas for writes: see `zkv status`"
     return HEALTHY
