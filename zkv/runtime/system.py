@@ -34,6 +34,7 @@ BOOT_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 _CANNOT_SYNC: Final = (errno.EINVAL, errno.EBADF, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
 _CLOCK_REALTIME_COARSE: Final = 5
+_MFD_CLOEXEC: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _PR_SET_PDEATHSIG: Final = 1
 _TCP_LISTEN: Final = "0A"
@@ -112,10 +113,24 @@ def path_of_descriptor(fd: int) -> str:
     return f"/proc/self/fd/{fd}"
 
 
+def _open_in_memory() -> int | None:
+    """Return the descriptor of a new file that is in no directory, or None if the system cannot create one."""
+    with suppress(ImportError, OSError, AttributeError):
+        if hasattr(os, "memfd_create"):
+            return os.memfd_create("zkv")
+        import ctypes  # conda builds Python for an old C library, but the one that it runs with has the function
+
+        descriptor: int = ctypes.CDLL(None).memfd_create(b"zkv", _MFD_CLOEXEC)
+        if descriptor >= 0:
+            return descriptor
+    return None
+
+
 def anonymous_file() -> IO[bytes]:
     """Return a file without a name. On Linux, it needs no writable directory, which a container may lack."""
-    if hasattr(os, "memfd_create"):
-        return open(os.memfd_create("zkv"), "rb")
+    descriptor = _open_in_memory()
+    if descriptor is not None:
+        return open(descriptor, "rb")
     import tempfile
 
     return tempfile.TemporaryFile()
@@ -143,12 +158,11 @@ def private_file(content: bytes) -> Iterator[str]:
     import tempfile
 
     with ExitStack() as stack:
-        try:
-            descriptor = os.memfd_create("zkv")
+        descriptor = _open_in_memory() if has_proc() else None
+        if descriptor is not None:
             stack.callback(os.close, descriptor)
             path = path_of_descriptor(descriptor)
-            os.stat(path)
-        except (AttributeError, OSError):
+        else:
             file = stack.enter_context(tempfile.NamedTemporaryFile(prefix="zkv-key-"))
             descriptor = file.fileno()
             path = file.name

@@ -27,7 +27,7 @@ for module, names in (
 
 class Library(ctypes.CDLL):
     def __getitem__(self, name):
-        if name == "prctl":
+        if name in ("prctl", "memfd_create"):
             raise AttributeError(name)
         return super().__getitem__(name)
 

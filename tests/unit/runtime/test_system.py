@@ -51,3 +51,15 @@ def test_without_proc_nothing_counts_as_proof(monkeypatch):
     monkeypatch.setattr(system, "_read_proc", lambda path: None)
     assert (system.boot_id(), system.clock_id(), system.network_id()) == ("", "", "")
     assert system.is_listened_on(1)
+
+
+@pytest.mark.skipif(not system.has_proc(), reason="needs Linux")
+def test_python_without_memfd_create_needs_no_temporary_directory(monkeypatch, tmp_path):
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    with system.anonymous_file() as file:
+        os.write(file.fileno(), b"stack")
+        assert os.pread(file.fileno(), 10, 0) == b"stack"
+        assert not os.get_inheritable(file.fileno())
+    with system.private_file(b"key") as path:
+        assert Path(path).read_bytes() == b"key"

@@ -315,7 +315,7 @@ def test_certificate_is_valid_whatever_the_clock_says():
 def test_key_is_left_in_no_file(tmp_path, monkeypatch, has_memfd):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     if not has_memfd:
-        monkeypatch.delattr(os, "memfd_create", raising=False)
+        monkeypatch.setattr("zkv.runtime.system._open_in_memory", lambda: None)
     before = os.listdir("/dev/fd")
     new_credentials()
     assert set(os.listdir("/dev/fd")) <= set(before)
