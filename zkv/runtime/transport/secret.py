@@ -40,6 +40,9 @@ KEY_BYTES: Final = 32
 _SIZES: Final = {MEMBER: KEY_BYTES, CLIENT: 2 * KEY_BYTES, READER: 2 * KEY_BYTES}
 _MARK: Final = "zkv1"
 _USER_LINE: Final = "# zkv user"
+_ENGINE_SECRETS: Final = "/run/secrets"
+_CONTAINER_MARKS: Final = ("/.dockerenv", "/run/.containerenv")
+"""The files that Docker and podman create in each container."""
 _FILE_BYTES: Final = 4096
 _ONE_LINE: Final = r"(zkv[0-9]+)\.([a-z]+)((?:\.[0-9]+\.[0-9a-f]{64,})+)(?:\.(.+))?"
 NOT_A_PATH: Final = (
@@ -198,11 +201,7 @@ def _read_file(path: str) -> tuple[Secret, ...]:
         with open(path, "rb") as file:
             found = _parse(_lines_of_file(file.read(_FILE_BYTES)))
     except PermissionError as error:
-        advice = (
-            f"if it is meant for the user {os.geteuid()}, give that user access to its directory, and make that user "
-            "its owner. Give an application a secret of its own, from `zkv admin user add`"
-        )
-        raise SettingError(f"cannot read the secret {path}: {error.strerror}; {advice}") from None
+        raise SettingError(f"cannot read the secret {path}: {error.strerror}; {_advice_for_reading(path)}") from None
     except OSError as error:
         raise SettingError(f"cannot read the secret {path}: {error.strerror}") from None
     except SettingError:
@@ -211,9 +210,51 @@ def _read_file(path: str) -> tuple[Secret, ...]:
         found = _parse([])
     if isinstance(found, str):
         raise SettingError(f"{path} {found}")
-    if _is_open_to_others(path, status):
-        raise SettingError(f"other users can read or change the secret {path}: run chmod 600 {path}")
+    _check_access(path, status)
     return found
+
+
+def _check_access(path: str, status: os.stat_result) -> None:
+    """Raise SettingError if other users can read or change the secret file that has this status.
+
+    The mode decides that, except for a file that a container engine provides. Its owner and mode are those of the host,
+    so the container's user often needs the permission of "others" to read it. What protects such a file is the
+    container, and a directory on the host that this process cannot see.
+    """
+    if not _is_open_to_others(path, status) or _is_provided_by_engine(path):
+        return
+    advice = f"run chmod 600 {path}"
+    if _is_mounted_read_only(path):
+        advice = f"give it mode 600 or 440 at its source, or in a container mount it below {_ENGINE_SECRETS}"
+    raise SettingError(f"other users can read or change the secret {path}: {advice}")
+
+
+def _advice_for_reading(path: str) -> str:
+    """Return what to do about a secret file that this user may not read."""
+    if _is_provided_by_engine(path):
+        return (
+            f"it is mounted with its owner and mode from the host, which exclude the user {os.geteuid()}. On the host, "
+            "put the file into a directory with mode 700 and run chmod 644 on the file, or run the container as the "
+            "file's owner"
+        )
+    return (
+        f"if it is meant for the user {os.geteuid()}, give that user access to its directory, and make that user "
+        "its owner. Give an application a secret of its own, from `zkv admin user add`"
+    )
+
+
+def _is_provided_by_engine(path: str) -> bool:
+    """Return whether a file is a container's secret. Some ordinary machines have /run/secrets too, but writable."""
+    if not os.path.realpath(path).startswith(f"{_ENGINE_SECRETS}/"):
+        return False
+    return _is_mounted_read_only(path) or any(map(os.path.exists, _CONTAINER_MARKS))
+
+
+def _is_mounted_read_only(path: str) -> bool:
+    try:
+        return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
+    except OSError:
+        return False
 
 
 def _is_open_to_others(path: str, status: os.stat_result) -> bool:
