@@ -20,10 +20,12 @@ start removes them, except for `data/`, `reshard/`, the records of earlier clust
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
 import shutil
 import signal
+import socket
 import time
 from pathlib import Path
 from typing import Any
@@ -32,7 +34,7 @@ from zkv.errors import LaunchError, SettingError
 from zkv.launcher.files.dir_lock import DirectoryLock
 from zkv.launcher.files.privacy import RUN_ENTRIES, make_private
 from zkv.launcher.processes import works_in
-from zkv.runtime.client.discovery import CLUSTER_FILE, CONTROL_SOCKET, default_run_dir
+from zkv.runtime.client.discovery import CLUSTER_FILE, CONTROL_SOCKET, address_of, default_run_dir
 from zkv.runtime.clock import now_ms
 from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, write_atomically
 from zkv.runtime.files.format_version import check_version
@@ -120,8 +122,31 @@ class RunDir:
             ) from None
         except OSError as error:
             raise LaunchError(self.describe_failure(error), exit_status=2) from None
+        try:
+            self.check_socket()
+        except LaunchError:
+            self.lock.close()
+            raise
         self._kill_leftovers()
         self._clear(logs=True)
+
+    def check_socket(self) -> None:
+        """Raise LaunchError if the directory, which must exist, cannot hold the control socket."""
+        path = self.path / f"{CONTROL_SOCKET}.test"  # it is no shorter, and leaves a running launcher's socket alone
+        try:
+            path.unlink(missing_ok=True)
+            with socket.socket(socket.AF_UNIX) as probe, address_of(str(path)) as address:
+                probe.bind(address)
+            path.unlink(missing_ok=True)
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                return  # the start reports a full disk, with its own advice
+            raise LaunchError(
+                f"the run directory {self} cannot hold a Unix socket ({error.strerror or error}): choose one on a "
+                "local file system with --run-dir (ZKV_RUN_DIR). In a container, mount a named volume instead of a "
+                "shared folder",
+                exit_status=2,
+            ) from None
 
     def describe_failure(self, error: OSError) -> str:
         """Return the message for an error that makes the directory unusable."""
