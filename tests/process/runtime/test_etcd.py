@@ -4,6 +4,7 @@ import json
 import logging
 import os
 import random
+import re
 import signal
 import socket
 import subprocess
@@ -348,3 +349,43 @@ def test_cluster_whose_map_does_not_fit_stays_unformed_and_admin_names_the_flag(
         "zkv-admin gives the reason",
     )
     assert not [name for name in connect(url).read()[1] if name.startswith("shards/")]
+
+
+def test_full_etcd_accepts_writes_after_the_commands_in_the_error(children, connect):
+    url = start_etcd(children, 1, flags=[*QUICK_ETCD, f"--quota-backend-bytes={2**21}"])[0]
+    store = connect(url)
+
+    def write():
+        return store.swap(store.read(whole=False)[0], {HEAD: os.urandom(2**17)})
+
+    def refusal():
+        try:
+            write()
+        except StoreUnavailable as error:
+            return str(error)
+        return ""
+
+    advice = re.findall("`etcdctl (.*?)`", until(refusal, "etcd is full"))
+    revision = store.read()[0]
+    *making_room, last = (command.replace("REVISION", str(revision)) for command in advice)
+    etcdctl(url, *making_room)
+    assert refusal()
+    etcdctl(url, last)
+    assert write()
+
+
+def test_only_a_very_long_history_draws_a_warning(url, connect, monkeypatch, caplog):
+    monkeypatch.setattr("zkv.runtime.manager.stores.etcd.HISTORY_CHECK_SWAPS", 1)
+    monkeypatch.setattr("zkv.runtime.manager.stores.etcd.HISTORY_REVISIONS", 10)
+    store = connect(url)
+
+    def write(times):
+        for _ in range(times):
+            revision = store.swap(store.read()[0], {HEAD: b"1"})
+        return revision
+
+    for _ in range(3):  # each retention spans several checks
+        etcdctl(url, f"compact {write(6)}")
+    assert not caplog.records
+    write(12)
+    assert {record.levelno for record in caplog.records} == {logging.WARNING}

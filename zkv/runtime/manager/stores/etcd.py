@@ -19,8 +19,10 @@ from zkv.runtime.manager.stores.interface import StoreUnavailable
 
 logger = logging.getLogger("zkv.manager")
 
-HISTORY_SWAPS: Final = 100_000
-"""If etcd still has a revision this many swaps old (about seven hours), its history is probably never compacted."""
+HISTORY_REVISIONS: Final = 3_000_000
+"""A history of this length takes a large part of etcd's default quota. An idle leader writes it in over eight days."""
+HISTORY_CHECK_SWAPS: Final = 100_000
+"""The history is checked at the first swap, and then at this interval (about seven hours)."""
 REQUEST_BYTES: Final = 1536 * 1024
 """The default of etcd's --max-request-bytes. It limits a whole transaction, and so also each value."""
 
@@ -68,7 +70,7 @@ class Etcd:
         self._sizes: dict[str, int] = {}
         """Size in bytes of each page of the shard map."""
         self._size_warning_bytes = REQUEST_BYTES // 2
-        self._swaps = self._old_revision = 0
+        self._swaps = 0
 
     def read(self, *, whole: bool = True) -> tuple[int, Pages]:
         prefix = self._prefix
@@ -102,7 +104,7 @@ class Etcd:
             self._ownership.invalidate()
             return None
         self._check_size(pages)
-        if self._swaps % HISTORY_SWAPS == 0:
+        if self._swaps % HISTORY_CHECK_SWAPS == 0:
             self._check_history(revision)
         self._swaps += 1
         return revision
@@ -136,10 +138,9 @@ class Etcd:
             logger.warning(text, size, REQUEST_BYTES, 3 * size)
 
     def _check_history(self, revision: int) -> None:
-        """Warn if etcd can still read the revision of the previous check (see `HISTORY_SWAPS`)."""
-        old = self._old_revision
-        self._old_revision = revision
-        if old:
+        """Warn if etcd can still read a revision that is `HISTORY_REVISIONS` old."""
+        if revision > HISTORY_REVISIONS:
             with suppress(StoreUnavailable):
-                self._client.get(self._prefix + HEAD, revision=old)
-                logger.warning("etcd never compacts its history and will fill up: set --auto-compaction-retention 1h")
+                self._client.get(self._prefix + HEAD, revision=revision - HISTORY_REVISIONS)
+                text = "etcd keeps more than %d old revisions, and may fill up: set --auto-compaction-retention 1h"
+                logger.warning(text, HISTORY_REVISIONS)

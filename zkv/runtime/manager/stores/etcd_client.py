@@ -36,6 +36,10 @@ _MOD_REVISION: Final = 2
 # etcd's own client also identifies these errors by their messages (`api/v3rpc/rpctypes/error.go`).
 _LOGIN_NEEDED: Final = ("invalid auth token", "user name is empty", "revision of auth store is old")
 _TOO_LARGE: Final = ("request is too large", "larger than max", "too many operations")
+_MAKE_ROOM: Final = (
+    "run `etcdctl compact REVISION` with the revision in `etcdctl endpoint status -w json`, then "
+    "`etcdctl defrag --cluster`, and then `etcdctl alarm disarm`"
+)
 
 
 class PermissionDenied(StoreUnavailable):
@@ -156,5 +160,7 @@ def _translate_error(error: Exception, member: str) -> StoreUnavailable:
         return RequestTooLarge(f"{member}: {reason}")
     if isinstance(error, EtcdError) and "permission denied" in reason:
         return PermissionDenied(f"{member}: {reason}; grant the user readwrite on the prefix /zkv/")
+    if "database space exceeded" in reason:
+        return StoreUnavailable(f"{member}: {reason}; {_MAKE_ROOM}")
     hint = "; see ETCDCTL_USER" if "user name" in reason or "authentication failed" in reason else ""
     return StoreUnavailable(f"{member}: {reason}{hint}")
