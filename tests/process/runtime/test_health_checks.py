@@ -82,6 +82,7 @@ def container(tmp_path):
         yield start
 
 
+@pytest.mark.slow
 def test_manager_and_nodes_are_healthy_while_they_do_their_jobs(container):
     flags = ("--bind=tcp://127.0.0.1:0", "--nodes=3", "--replicas=3", "--shards=4", *as_flags(BRIEFLY_STEADY))
     manager = container("manager", "manager", "--in-memory", *flags)

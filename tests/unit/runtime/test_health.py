@@ -26,14 +26,7 @@ def await_report(path, health):
 
 @pytest.mark.parametrize(
     ("report", "age_s", "status"),
-    [
-        (HEALTHY, 0, 0),
-        (STARTING, 0, 1),
-        ("", 0, 1),
-        (None, 0, 1),
-        (HEALTHY, 2 * SILENCE_S, 1),
-        (HEALTHY, -3600, 1),
-    ],
+    [(HEALTHY, 0, 0), (STARTING, 0, 1), ("", 0, 1), (None, 0, 1), (HEALTHY, 2 * SILENCE_S, 1), (HEALTHY, -3600, 1)],
 )
 def test_check_needs_a_recent_report_that_says_healthy(path, report, age_s, status):
     if report is not None:
