@@ -95,8 +95,8 @@ def test_manager_and_nodes_are_healthy_while_they_do_their_jobs(container):
     assert nodes[0].next_report() != HEALTHY
     assert manager.next_report() != HEALTHY
     nodes += [start_node("b"), start_node("c")]
-    for one in (manager, *nodes):
-        one.await_health()
+    for server in (manager, *nodes):
+        server.await_health()
 
     with Client(endpoint, timeout_s=WAIT_S) as kv:
         kv.put("key", 1)
