@@ -31,7 +31,7 @@ ICONS: Final = {
     **dict.fromkeys(("unavailable", "death", "dead", "down", "isolated", "lost", "reset", "stall"), ("✕", "bad")),
     **dict.fromkeys(("missing", "crashed"), ("✕", "bad")),
     "stopped": ("■", "plain"),
-    "adopted": ("!", "warn"),
+    **dict.fromkeys(("adopted", "no manager"), ("!", "warn")),
     **dict.fromkeys(("fill", "draining", "drain", "drained", "forgotten"), ("→", "plain")),
 }
 MARKED: Final = ("death", "down", "isolated", "takeover", "join", "back", "fill")
@@ -45,9 +45,16 @@ def icon(kind: str) -> str:
     return f'<span class="sign" style="background:{COLOURS[severity]}" aria-hidden="true">{mark}</span>'
 
 
+def health_of(view: View) -> str:
+    """Return the cluster's health for the tab's title. Without a manager, it rests on what the nodes report."""
+    if view.is_fresh:
+        return shown_health(view.status)
+    return "unavailable" if view.unserved_shards else "no manager"
+
+
 def headline(view: View) -> str:
     """Render the one-line summary of the cluster."""
-    return f"{icon(shown_health(view.status) if view.is_fresh else 'unknown')}<span>{escape(view.summary)}</span>"
+    return f"{icon(health_of(view))}<span>{escape(view.summary)}</span>"
 
 
 def shard_strips(map: ShardMap) -> dict[str, str]:

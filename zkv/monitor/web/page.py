@@ -19,7 +19,6 @@ from typing import Final
 from nicegui import ui
 
 from zkv.client import Client
-from zkv.core.manager.admin.health import shown_health
 from zkv.core.placement.initial import natural_order
 from zkv.monitor.denials import denial_status
 from zkv.monitor.observer import ALL, Observer, View
@@ -120,7 +119,7 @@ class DashboardPage:
             self._faults.show(view)
         if not status:
             return
-        self._title = f"{shown_health(status) if view.is_fresh else 'no manager'} · zkv"
+        self._title = f"{charts.health_of(view)} · zkv"
         up = sum(node["state"] == "up" for node in status["nodes"])
         about = f"{counted(up, 'node')} up · {status['shards']:,} shards" if view.is_fresh else "last known state"
         self._about.content = f"zkv cluster {status['cluster'][:8]} · {about} · times are in {charts.page_zone()}"
@@ -130,7 +129,8 @@ class DashboardPage:
         lines = remarks(status | denial_status(view.reports.values())) if view.is_fresh else []
         self._remarks.content = "<br>".join(map(escape, lines))
         self._timeline.content = charts.timeline(view.timeline)
-        self._figures.classes(replace="figures old" if is_late else "figures")
+        is_unheard = not view.is_fresh and view.unserved_shards is None
+        self._figures.classes(replace="figures old" if is_late or is_unheard else "figures")
         if view.samples is not previous.samples:
             set_choices(self._node, [ALL, *sorted({node["name"] for node in status["nodes"]}, key=natural_order)], ALL)
             reported = {op for report in view.reports.values() for op in report["operations"] | report["requests"]}
