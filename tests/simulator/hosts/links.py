@@ -51,6 +51,7 @@ class SimLinks:
     """Takes the place of `Links`. The simulated cluster opens the connections and finds the leading manager."""
 
     manager_changed = False
+    has_local_nodes = False
     wakeup = None
 
     def __init__(self, endpoint: Endpoint, managers: str) -> None:

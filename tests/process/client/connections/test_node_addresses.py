@@ -2,6 +2,8 @@
 
 import asyncio
 import socket
+import subprocess
+import sys
 
 import pytest
 
@@ -58,12 +60,13 @@ def test_programs_and_commands_find_the_nodes_of_a_local_cluster(orphaned, monke
 
 def test_worker_and_gateway_start_without_a_manager(orphaned):
     redis = pytest.importorskip("redis")
-    flags = f"--manager={orphaned.manager},{orphaned.addresses[0]}", f"--secret={orphaned.secret}"
+    addresses = f"--manager={orphaned.manager},{orphaned.addresses[0]}"
     with orphaned.client(timeout_s=WAIT_S) as kv, Children() as children:
         kv.queue("numbers").put(-1)
-        succeed("worker", "numbers", "builtins:abs", "--burst", *flags)
+        worker = [sys.executable, "-m", "zkv", "worker", "builtins:repr", "--queue=numbers", "--burst", addresses]
+        subprocess.run([*worker, f"--secret={orphaned.secret}"], check=True, capture_output=True, timeout=WAIT_S)
         assert not any(kv.queue("numbers").counts().values())
-        _, address = children.start_ready("gateway", command("gateway", "--bind=127.0.0.1:0", *flags))
+        _, address = children.start_ready("gateway", command("gateway", "--bind=127.0.0.1:0", addresses))
         with redis.Redis.from_url(with_password(address, orphaned.secret), socket_timeout=WAIT_S) as connection:
             assert connection.incr("count") == 1
 
