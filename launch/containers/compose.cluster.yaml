@@ -23,9 +23,6 @@ x-node: &node
     ZKV_NODE_PORT_RANGE: 5560-5561
   depends_on:
     secret: {condition: service_completed_successfully}
-  healthcheck:
-    test: bash -c 'true < /dev/tcp/$$HOSTNAME/5560'
-    start_period: 10m  # that of the image, which podman does not apply to another test
 
 services:
   # Runs its command, if it is given one. It then creates the cluster's secret if that is missing, and derives
@@ -59,7 +56,7 @@ services:
     command: zkv node --name node3
     volumes: [node3:/data, secret:/secret:ro]
 
-  manager:  # healthy if the whole cluster is, by the check of the image
+  manager:
     <<: *zkv
     # One shard is fastest while each node holds all keys. To add nodes later, remove --shards before the first start.
     command: zkv manager --bind tcp://0.0.0.0:5550 --state-dir /data/manager --nodes 3 --replicas 3 --shards 1
@@ -75,12 +72,9 @@ services:
   gateway:
     <<: *zkv
     profiles: [clear-text-gateway]
-    command: zkv gateway --manager manager:5550 --bind 0.0.0.0:6379 --insecure
+    command: zkv gateway --manager manager:5550,node1:5560,node2:5560,node3:5560 --bind 0.0.0.0:6379 --insecure
     ports: ["127.0.0.1:6379:6379"]
     depends_on: [manager]
-    healthcheck:
-      test: bash -c 'true < /dev/tcp/127.0.0.1/6379'
-      start_period: 10m
 
 volumes:
   secret:

@@ -193,15 +193,17 @@ def share_client_secret(secret_file: str) -> None:
 
 def secret_flags(given: dict[str, Any], run_dir: str, data_dir: str) -> list[str]:
     """Provide the secrets of the cluster and its applications, and return the flag for the former."""
-    from zkv.errors import SettingError
+    from zkv.errors import LaunchError, SettingError
+    from zkv.launcher.files.rundir import RunDir
 
     try:
         os.makedirs(run_dir, mode=0o700, exist_ok=True)  # first, or a failed start would look like a missing volume
+        RunDir(Path(run_dir)).check_socket()  # such a volume would also refuse the secret, with a misleading error
         secret_file = provide_secret(given, run_dir, data_dir)
         if not secret_file:
             return []
         share_client_secret(secret_file)
-    except (SettingError, OSError) as error:
+    except (LaunchError, SettingError, OSError) as error:
         fail(str(error))
     return [f"--secret={secret_file}"]
 
@@ -217,7 +219,7 @@ def start_arguments(arguments: list[str]) -> list[str]:
     if HELP_FLAGS.intersection(arguments):
         return arguments
     if any(argument.startswith("--run-dir") for argument in arguments):
-        fail("the health check would not find the cluster with --run-dir: set the variable ZKV_RUN_DIR instead")
+        fail("other commands would not find the cluster with --run-dir: set the variable ZKV_RUN_DIR instead")
     check_volume()
     try:
         given = start.make_context("zkv start", list(arguments)).params
@@ -244,7 +246,7 @@ def main(arguments: list[str]) -> None:
     if arguments == ["--version"]:
         run_other_command(["zkv", "--version"])
     if arguments[:2] == ["zkv", "start"]:
-        arguments = arguments[2:]
+        arguments = [word for word in arguments[2:] if word != "--detach"]  # it would end the container
     elif arguments and not arguments[0].startswith("-"):
         check_server(arguments)
         run_other_command(arguments)

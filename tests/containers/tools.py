@@ -36,12 +36,16 @@ def wait_until(holds, what):
         time.sleep(0.2)
 
 
-def wait_until_healthy(container):
-    def is_healthy():
-        assert inspect(container)["State"]["Running"], f"{container} has exited"
-        return run("podman", "healthcheck", "run", container, status=None).returncode == 0
+def is_healthy(container):
+    return run("podman", "healthcheck", "run", container, status=None).returncode == 0
 
-    wait_until(is_healthy, f"{container} is healthy")
+
+def wait_until_healthy(container):
+    def runs_and_is_healthy():
+        assert inspect(container)["State"]["Running"], f"{container} has exited"
+        return is_healthy(container)
+
+    wait_until(runs_and_is_healthy, f"{container} is healthy")
 
 
 def manual_blocks(heading):

@@ -9,12 +9,14 @@ import re
 import signal
 import socket
 import time
+from contextlib import contextmanager
 from pathlib import Path
 from urllib.request import HTTPCookieProcessor, ProxyHandler, Request, build_opener
 from uuid import uuid4
 
 import pytest
 import redis
+import yaml
 
 from tests.containers.tools import (
     LIMIT_S,
@@ -22,6 +24,8 @@ from tests.containers.tools import (
     Application,
     Project,
     inspect,
+    is_healthy,
+    manual_blocks,
     manual_commands,
     podman,
     run,
@@ -96,6 +100,21 @@ def status_in(container):
     return json.loads(podman("exec", container, "zkv", "status", "--json"))
 
 
+@contextmanager
+def hung(container):
+    """Stop the main process of a container, and wait until the engine calls it unhealthy."""
+    pid = inspect(container)["State"]["Pid"]
+    assert pid > 1
+    os.kill(pid, signal.SIGSTOP)
+    wait_until(
+        lambda: not is_healthy(container) and inspect(container)["State"]["Health"]["Status"] == "unhealthy",
+        f"{container} is unhealthy",
+    )
+    yield
+    os.kill(pid, signal.SIGCONT)
+    wait_until_healthy(container)
+
+
 def test_image_has_bytecode_and_no_sources_of_the_build():
     sizes = {name: inspect(name)["Size"] / 1e6 for name in ("zkv", "base")}
     print(f"\nthe image has {sizes['zkv']:.0f} MB, of which the base has {sizes['base']:.0f} MB", end=" ")
@@ -152,8 +171,32 @@ def test_image_without_options_has_a_secret_and_no_gateway_until_that_is_permitt
     assert not any(text in logs.stdout + logs.stderr for text in (token, password.rpartition(".")[2]))
 
 
+def test_health_check_takes_less_than_one_percent_of_a_core():
+    start()
+    check = inspect("server")["Config"]["Healthcheck"]
+    runs = 20
+    script = f"""
+import os, subprocess
+for _ in range({runs}):
+    subprocess.run({check["Test"][1:]}, check=True, stdout=subprocess.DEVNULL)
+print(os.times().children_user + os.times().children_system)
+"""
+    share = float(podman("exec", "server", "python", "-c", script)) / runs / (check["Interval"] / 1e9)
+    print(f"\nthe check takes {share:.2%} of a core", end=" ")
+    assert share < 0.01
+
+
 def test_directory_of_another_user_is_refused_with_advice(tmp_path):
     assert "--user" in run("podman", "run", "--rm", f"--volume={tmp_path}:/data", "zkv", "--insecure", status=2).stderr
+
+
+def test_volume_that_cannot_hold_a_socket_is_refused_with_advice(tmp_path):
+    profile = {"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["bind"], "action": "SCMP_ACT_ERRNO"}]}
+    (tmp_path / "profile.json").write_text(json.dumps(profile))  # `bind` fails with EPERM, as on a shared folder
+    options = ("--volume=data:/data", f"--security-opt=seccomp={tmp_path}/profile.json")
+    refusal = run("podman", "run", "--rm", *options, "zkv", status=2).stderr
+    assert "cannot hold a Unix socket" in refusal
+    assert "named volume" in refusal
 
 
 def test_any_user_on_a_read_only_root_resumes_its_data_after_a_kill():
@@ -222,7 +265,7 @@ def test_advised_commands_give_a_reachable_cluster_and_keep_its_data_at_later_re
     assert "original" in podman("exec", "server", "zkv", "get", "key")
     check_restart("restored")
 
-    start("--env=ZKV_INSECURE=1", arguments=["zkv", "start", "--fresh"])
+    start("--env=ZKV_INSECURE=1", arguments=["zkv", "start", "--detach", "--fresh"])
     with Client("localhost:5550", timeout_s=60) as kv:
         assert kv.get("key") is None
     check_restart("fresh")
@@ -279,7 +322,8 @@ def test_cluster_loses_no_write_when_its_services_restart_or_crash(tmp_path):
     def wait_for_recovery(service):
         wait_until_healthy(compose.container(service))
         application.wait_for_writes()
-        wait_until_healthy(compose.container("manager"))
+        ready = ("podman", "exec", compose.container("manager"), "zkv", "admin", "ready")
+        wait_until(lambda: run(*ready, status=None).returncode == 0, "all replicas are in sync")
 
     with application.writing():
         for service in SERVERS:
@@ -335,6 +379,41 @@ def test_cluster_survives_the_loss_of_any_one_volume_after_down(tmp_path):
         application.assert_nothing_is_lost()
 
 
+def test_application_of_the_manual_starts_at_first_and_while_a_node_or_the_manager_hangs(tmp_path):
+    (app,) = (yaml.safe_load(block.text) for block in manual_blocks("Running three nodes") if "app:" in block.text)
+    app["app"] |= {"image": "zkv", "user": "1234", "command": "zkv incr starts", "healthcheck": {"disable": True}}
+    # Unlike Docker, podman 4 does not end the start period at the first success.
+    check = {
+        "test": json.loads(podman("image", "inspect", "--format={{json .HealthCheck.Test}}", "zkv")),
+        "start_period": "20s",
+    }
+    services = app | {service: {"healthcheck": check} for service in ("node1", "manager")}
+    (tmp_path / "app.json").write_text(json.dumps({"services": services}))
+    compose = Project("zkv-cluster", "compose.cluster.yaml", tmp_path / "app.json")
+
+    def run_application():
+        compose("up", "--detach", "--no-recreate", "app")
+        assert podman("wait", compose.container("app")) == "0"
+        podman("rm", compose.container("app"))
+
+    run_application()
+    for service in ("node1", "manager"):
+        wait_until(lambda: status_in(compose.container("manager"))["health"] == "healthy", "all replicas are in sync")
+        with hung(compose.container(service)):
+            others = {"manager", *NODES} - {service}
+            assert {other for other in others if is_healthy(compose.container(other))} == others
+            run_application()
+    assert "starts, 3" in compose("exec", "-T", "manager", "zkv", "get", "starts")
+
+
+def test_restarted_manager_keeps_the_number_of_replicas_that_was_set():
+    compose = Project("zkv-cluster", "compose.cluster.yaml")
+    compose("up", "--wait", "manager")
+    compose("exec", "-T", "manager", "zkv", "admin", "set", "--replicas", "2", "--yes")
+    compose("up", "--no-deps", "--force-recreate", "--wait", "manager")
+    assert status_in(compose.container("manager"))["replicas"] == 2
+
+
 def assert_only_the_current_secret_works(compose, service, old):
     def put(status, *variables):
         container = ("podman", "run", "--rm", f"--network={compose.name}_default", f"--env=ZKV_MANAGER={service}:5550")
@@ -345,14 +424,22 @@ def assert_only_the_current_secret_works(compose, service, old):
     put(77, f"--env=ZKV_SECRET={old}")
 
 
-@pytest.mark.parametrize("way", ["generated", "text"])
+@pytest.mark.parametrize("way", ["generated", "text", "secrets"])
 def test_manual_rotates_the_secret_of_one_container(way, tmp_path):
     override = tmp_path / "override.json"
+    file = tmp_path / "cluster.secret"
 
     def provide_new_secret():
         secret = podman("run", "--rm", "zkv", "zkv", "admin", "secret", "new", "-")
-        service = {"generated": {}, "text": {"environment": {"ZKV_SECRET": secret}}}[way]
-        override.write_text(json.dumps({"services": {"zkv": service}}))
+        content = {"services": {"zkv": {"environment": {"ZKV_SECRET": secret} if way == "text" else {}}}}
+        if way == "secrets":
+            content = yaml.safe_load(manual_blocks("Choosing the secret")[0].text)
+            content["secrets"]["cluster"]["file"] = str(file)
+            file.unlink(missing_ok=True)
+            file.write_text(secret)
+            file.chmod(0o644)
+            os.chown(file, 1000, 1000)
+        override.write_text(json.dumps(content))
 
     provide_new_secret()
     compose = Project("zkv", "compose.yaml", override)

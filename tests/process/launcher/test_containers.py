@@ -143,7 +143,7 @@ def test_empty_volume_beside_the_secret_of_an_earlier_cluster_is_refused(options
     assert options()["secret"]
 
 
-def test_run_directory_that_the_health_check_would_not_know_is_refused(options, tmp_path, capsys):
+def test_run_directory_that_other_commands_would_not_know_is_refused(options, tmp_path, capsys):
     with pytest.raises(SystemExit, match="2"):
         options("--insecure", "--run-dir", str(tmp_path / "other"))
     assert "ZKV_RUN_DIR" in capsys.readouterr().err
@@ -205,12 +205,11 @@ def test_no_service_that_starts_by_default_is_insecure(file):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("file", ["launch/containers/compose.cluster.yaml", "examples/shop/compose.yaml"])
-def test_each_health_check_of_a_compose_file_has_a_start_period(file):
+def test_each_health_check_of_the_shop_has_a_start_period():
     """Without one, `up --wait` can report a service as unhealthy while it starts."""
     import yaml
 
-    services = yaml.safe_load((ROOT / file).read_text())["services"]
+    services = yaml.safe_load((ROOT / "examples/shop/compose.yaml").read_text())["services"]
     checks = [service.get("healthcheck", {}) for service in services.values()]
     own_checks = [check for check in checks if "test" in check]
     assert own_checks
