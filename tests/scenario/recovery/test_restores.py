@@ -400,9 +400,16 @@ def test_old_manager_that_has_run_alone_takes_the_settings_from_the_nodes(case):
     if case == "second start":
         cluster.replace_manager(cluster.durable)
     cluster.start_nodes()
-    for _ in range(500):
-        cluster.advance(4)
-        assert {node.core.state.settings.eviction for node in cluster.nodes.values()} == {"none"}
+    policies = set()
+
+    def record_policies(kind, sender, receiver, message):
+        """Look at every frame, because the manager corrects wrong settings within a round trip."""
+        policies.update(node.core.state.settings.eviction for node in cluster.nodes.values())
+        return False
+
+    cluster.interceptor = record_policies
+    cluster.advance(2000)
+    assert policies == {"none"}
     assert cluster.until(cluster.is_healthy)
     assert (cluster.durable.settings.memory_limit_bytes, cluster.durable.settings.eviction) == (2**30, "none")
 
