@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Final
@@ -27,7 +27,8 @@ SPAN_S: Final = 2.0
 class Cluster(Closing):
     """Three managers, etcd and four nodes. The calling thread is in the nodes' namespace until `close`."""
 
-    def __init__(self, shards: int = 1024) -> None:
+    def __init__(self, shards: int = 1024, manager_flags: Sequence[str] = ()) -> None:
+        self._manager_flags = manager_flags
         self._shards, self._starts = shards, 0
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         with ExitStack() as stack:
@@ -50,6 +51,7 @@ class Cluster(Closing):
         command = python_command("zkv.cli.node", f"--name={name}", f"--manager={self.managers}")
         if name in MANAGERS:
             flags = [f"--bind={self.endpoints[name]}", f"--nodes={NODES}", f"--shards={self._shards}", "--founding"]
+            flags += self._manager_flags
             command = self._network.command(name, python_command("zkv.cli.manager", f"--state={self._state}", *flags))
         self._starts += 1
         self.processes[name], _ = self._children.start_ready(f"{name}-{self._starts}", [*command, "--insecure"])

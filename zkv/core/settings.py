@@ -413,6 +413,8 @@ class ClusterSettings:
 
 LIVE: Final = ("memory_limit_bytes", "eviction", "replicas", "min_in_sync")
 """Settings that `zkv admin set` changes while the cluster runs."""
+REDUNDANCY: Final = ("replicas", "min_in_sync")
+"""The `LIVE` settings that a start applies only if it gives another value than before (SAFETY 74)."""
 RESET_WARNING: Final = (
     "--on-loss reset is kept from an earlier start: if all nodes of a shard fail for longer than --loss-grace, the "
     "shard is emptied although their disks have its data. Start with --on-loss keep unless this cluster is a cache"
@@ -614,13 +616,14 @@ class ManagerConfig:
         "If the state holds a cluster, apply the settings given here to it. These settings can be changed: "
         + ", ".join(sorted(CHANGEABLE))
         + ". The variable can stay set: unlike the flag, it replaces a value of `zkv admin set` only when the given "
-        "value has changed. The flag does not lower --replicas to a value that has not changed either.",
+        "value has changed. The flag does the same for --replicas and --min-in-sync.",
         False,
         env=AMEND_ENV,
     )
-    keep: str = setting(
-        "Names of settings, separated by commas, whose stored values --amend keeps even if new values are given.",
-        "",
+    keep: str | None = setting(
+        "Names of settings, separated by commas, whose stored values --amend keeps even if new values are given. The "
+        "flag then applies all other given values, even those that have not changed.",
+        None,
         env=None,
     )
     shard_map: str | None = setting(
@@ -665,7 +668,7 @@ class ManagerConfig:
         """The settings that must be applied to a stored cluster, by name."""
         if not self.amend:
             return {}
-        names = (self.given & CHANGEABLE).difference(self.keep.split(","))
+        names = (self.given & CHANGEABLE).difference((self.keep or "").split(","))
         return {name: getattr(self.cluster, name) for name in sorted(names)}
 
     def check(self) -> None:

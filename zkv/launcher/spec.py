@@ -209,6 +209,8 @@ class ClusterSpec:
     """If there are any, these nodes form a private cluster (`zkv.launcher.resharding`)."""
     keeps_replicas: bool = False
     """Whether `replicas` is inherited from the last start, so that a value in the manager's state takes precedence."""
+    given_numbers: dict[str, int] = field(default_factory=dict)
+    """What the user has last given, at this start or an earlier one; see `zkv.launcher.files.repeated_options`."""
     wanted_replicas: int | None = None
     """The number of replicas that the user gave, or else the default, if `replicas` is lower for lack of nodes."""
 
@@ -346,7 +348,8 @@ class ClusterSpec:
     def changes(self, previous: Mapping[str, Any]) -> bool:
         """Return whether this start has fewer nodes, or other replicas, ports or settings, than the `previous` one."""
         given = {name: self.settings[name] for name in self.given_settings}
-        has_other_size = self.nodes < previous["nodes"] or self.replicas != previous["replicas"]
+        has_other_replicas = not self.keeps_replicas and self.replicas != previous["replicas"]
+        has_other_size = self.nodes < previous["nodes"] or has_other_replicas
         has_other_ports = self.ports != previous.get("options", {}).get("ports", {})
         return has_other_size or has_other_ports or not given.items() <= previous["settings"].items()
 

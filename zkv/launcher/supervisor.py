@@ -95,6 +95,8 @@ class Supervisor(ABC):
         """The surplus nodes that this start has drained."""
         self._min_in_sync = 1
         """How many replicas a write needs, according to the manager."""
+        self._replicas = spec.replicas
+        """The manager's number of replicas at the start. The spec's is outdated if it could not be read before."""
         self._manager_endpoint = ""
         self._has_run = False
         """Whether the phase has been "running"."""
@@ -334,6 +336,7 @@ class Supervisor(ABC):
 
     def _on_served(self, status: dict[str, Any]) -> None:
         self._min_in_sync = status.get("min_in_sync", 1)
+        self._replicas = status.get("replicas", self._replicas)
         self._warn_of_disks(status)
         logger.info("every shard is served")
         self._enter_running()
@@ -404,7 +407,7 @@ class Supervisor(ABC):
                 "and run `zkv launch restart NAME`, or add nodes with `zkv launch add`"
             )
         self._start_backups()  # after a resize, because a dump delays the moves of primaries
-        self._on_ready(self.status())
+        self._on_ready(self.status() | {"replicas": self._replicas})
         if self.spec.autoscale is not None:
             AutoscaleLoop(
                 self.spec.autoscale, self.nodes, self.manager_link, call_later=self.call_later, announce=self.announce

@@ -6,7 +6,6 @@ import shutil
 import pytest
 
 from tests.process.support import STEADY, answering, eventually, run, succeed
-from zkv.errors import SettingError
 
 KEYS = {f"key{number}": number for number in range(200)}
 
@@ -70,12 +69,10 @@ def test_next_starts_keep_the_replicas_even_if_they_repeat_the_first_options(loc
     set_replicas(cluster, 3)
     cluster.close()  # possibly before the new replicas are filled
     check_and_stop(start(), 3, 2)
-    with pytest.warns(RuntimeWarning, match="zkv admin set --replicas 1"):
+    with pytest.warns(RuntimeWarning, match="ignores --rep 1,"):
         check_and_stop(start(nodes=3, replicas=1, shards=8, reshard=True), 3, 2)
-    with pytest.warns(RuntimeWarning, match="zkv admin set --replicas 1"):
-        check_and_stop(start(nodes=3, replicas=1), 3, 2)
-    with pytest.raises(SettingError, match="omit --nodes"):
-        start(nodes=1, replicas=1)
+    with pytest.warns(RuntimeWarning, match="ignores --rep 1 and --nodes 1"):
+        check_and_stop(start(nodes=1, replicas=1), 3, 2)
     check_and_stop(start(replicas=2), 2, 1)
 
     cluster = start()
@@ -86,4 +83,5 @@ def test_next_starts_keep_the_replicas_even_if_they_repeat_the_first_options(loc
     wait_for_replicas(cluster, 3, 2)
     set_replicas(cluster, 1)
     check_and_stop(cluster, 1, 1)
-    check_and_stop(start(), 1, 1)
+    with pytest.warns(RuntimeWarning, match="ignores --rep 2"):
+        check_and_stop(start(replicas=2), 1, 1)

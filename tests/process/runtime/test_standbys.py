@@ -94,6 +94,22 @@ def test_cluster_survives_wiped_etcd_and_loss_of_leader_and_most_nodes(namespace
         assert kv.incr("key") == 2
 
 
+@pytest.mark.slow
+def test_rule_74_managers_that_restart_with_their_first_options_keep_the_replicas(namespaces: Any) -> None:
+    flags = ["--amend", "--replicas=2", "--min-in-sync=2"]
+    with Cluster(shards=16, manager_flags=flags) as cluster, Client(cluster.managers, timeout_s=WAIT_S) as kv:
+        kv.put("key", 0)
+        for replicas in (3, 1):
+            succeed("admin", "set", f"--replicas={replicas}", "--min-in-sync=1", "--yes", "--manager", cluster.managers)
+            for _ in range(2):  # the first takeover may interrupt the change
+                depose(cluster, "killed")
+            status = cluster.link.status()
+            copies = sum(node["primaries"] + node["backups"] for node in status["nodes"])
+            assert (status["replicas"], status["min_in_sync"], copies) == (replicas, 1, 16 * replicas)
+            kv.incr("key")
+        assert kv.get("key") == 2
+
+
 def test_etcd_store_works_with_tls_and_password(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("TIMEOUT_S", "TIMEOUT_MAX_S"):  # a manager retries after a timeout, but this test calls once
         monkeypatch.setattr(etcd_client, name, WAIT_S)

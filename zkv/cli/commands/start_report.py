@@ -90,7 +90,7 @@ def print_ready(
         exports.append(f"  export ZKV_RUN_DIR={shlex.quote(str(directory.path))}")
     if _names_other_cluster(os.environ.get("ZKV_MANAGER"), manager):
         exports.append(f"  export ZKV_MANAGER={manager}")
-    copies = f"with {counted(spec.replicas, 'replica')} of each key"
+    copies = f"with {counted(status.get('replicas', spec.replicas), 'replica')} of each key"
     if spec.shard_map is not None:
         copies = f"with shards placed by {spec.shard_map}"
     is_resized = RESIZE not in status.get("warnings", ())

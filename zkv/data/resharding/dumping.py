@@ -41,12 +41,10 @@ def dump_cluster(
     say: Say,
     timeout_s: float,
     wal_copies: int = 0,
-    given: Mapping[str, Any] | None = None,
 ) -> Manifest:
     """Fill a new directory (`zkv.data.resharding.manifest`). Raises ZkvError or OSError.
 
     `changes` are the settings in which the successor differs. `wal_copies` of its replicas will be on the same disk.
-    `given` becomes the successor's `StoredState.given`.
     """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if any(file.name not in VOLUME_ENTRIES for file in directory.iterdir()):
@@ -87,7 +85,6 @@ def dump_cluster(
         ShardMap.empty(manifest.successor),
         anchor=anchor,
         is_converted=True,
-        given=given,
         users=UserTable.unpacked(link.ask("users")["table"]),
     )
     with closing(Sqlite(directory / STATE_DIR)) as store:

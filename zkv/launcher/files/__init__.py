@@ -6,6 +6,7 @@ last_start      the data directory that a start without --data-dir resumes
 spec_builder    builds the spec of a start from its options and the data directory
 resume          which options the next start inherits
 backup_schedule the same for the options of automatic backups
+repeated_options keeps unchanged options from undoing `zkv admin set`
 security        decides whether a cluster has a secret
 privacy         closes an existing directory to other accounts
 data_check      refuses a start that could serve none of the stored data

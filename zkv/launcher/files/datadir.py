@@ -81,8 +81,8 @@ def previous_cluster(data_dir: str) -> dict[str, Any] | None:
     """Describe the cluster that stored its data in a directory, or return None if there is none.
 
     The result has the `STORED_FIELDS`, the "members" with their `NodeTraits`, and the number of "nodes". If they were
-    recorded, it also has the launcher's "options", the "wanted_replicas" and whether the directory "is_copy". Raises
-    SettingError if the plan has a newer version.
+    recorded, it also has the launcher's "options", the "wanted_replicas", the "given" numbers and whether the
+    directory "is_copy". Raises SettingError if the plan has a newer version.
     """
     directory = Path(data_dir)
     stored = _read_spec_file(directory)
@@ -99,6 +99,8 @@ def previous_cluster(data_dir: str) -> dict[str, Any] | None:
         previous |= {name: True for name in ("resizing", "has_default_secret") if stored.get(name)}
         if "wanted_replicas" in stored:
             previous["wanted_replicas"] = int(stored["wanted_replicas"])
+        if "given" in stored:
+            previous["given"] = {name: int(number) for name, number in stored["given"].items()}
         if "options" in stored:
             options = {name: stored["options"][name] for name in _OPTIONS}
             optional = _GATEWAY_OPTIONS + _SPARSE_OPTIONS
@@ -203,6 +205,7 @@ def spec_files(
         "version": SPEC_VERSION,
         **{name: fields[name] for name in STORED_FIELDS},
         "members": members,
+        "given": spec.given_numbers,
         "options": {name: fields[name] for name in options},
         "origin": origin_of(spec.data_dir),
         "run_dir": str(Path(spec.run_dir).resolve()),

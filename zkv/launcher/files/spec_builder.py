@@ -14,6 +14,7 @@ from zkv.launcher import layout
 from zkv.launcher.files import switch
 from zkv.launcher.files.datadir import merge_spec_fields, previous_cluster, shards_of
 from zkv.launcher.files.last_start import check_not_missing
+from zkv.launcher.files.repeated_options import Repeated, given_numbers, last_given, replace_repeated
 from zkv.launcher.files.resume import Options, resume
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.files.security import check_has_no_users, choose_security, security_of
@@ -77,11 +78,13 @@ def build_spec(
         switch.recover(Path(directory))
     stored = None if directory is None else previous_cluster(directory)
     previous = None if options.fresh or data_dir is None else stored
-    given_replicas = options.replicas
+    last = last_given(previous) if previous else {}
+    given = last | given_numbers(options)
     state = _manager_state(data_dir) if previous and data_dir else None
     if previous and state is not None:
         previous = _with_current_values(previous, state.intended)
-        options = _without_former_replicas(options, state)
+    repeated = replace_repeated(options, last, previous) if previous else Repeated(options)
+    options = repeated.options
 
     settings = options.settings
     if memory_settings is not None and "memory_limit_bytes" not in settings:
@@ -113,6 +116,8 @@ def build_spec(
         weights=tuple(options.weights) or None,
     )
     has_same_replicas = previous is not None and previous.get("replicas") == stored_fields["replicas"]
+    if not has_same_replicas and options.replicas is None:
+        given.pop("replicas", None)  # the nodes or a placement file have chosen another number, not `zkv admin set`
     spec = ClusterSpec(
         run_dir=run_dir,
         data_dir=data_dir,
@@ -121,7 +126,8 @@ def build_spec(
         fresh=options.fresh,
         restore=options.restore,
         resizes=previous is not None and _resizes(options, stored_fields, previous),
-        keeps_replicas=has_same_replicas and resumed.replicas is None,
+        keeps_replicas=has_same_replicas and (resumed.replicas is None or repeated.keeps_replicas),
+        given_numbers=given,
         durability=usual_durability if options.durability is None else options.durability,
         insecure=insecure,
         **security,
@@ -141,11 +147,8 @@ def build_spec(
     had_backups = stored is not None and "backup" in stored.get("options", {})
     if had_backups and not previous and options.backup.directory is None:
         resumed.notes.append("this cluster makes no backups, because it does not inherit the last one's --backup-dir")
-    if options.replicas != given_replicas:
-        resumed.notes.append(
-            f"the cluster keeps {spec.replicas} replicas, because a start does not undo `zkv admin set`; to drop "
-            f"some, run `zkv admin set --replicas {given_replicas}`"
-        )
+    if repeated.note:
+        resumed.notes.append(repeated.note)
     if previous and resumed.replicas is None:
         resumed.notes.extend(_notes_on_replicas(spec, previous.get("replicas", spec.replicas)))
     if previous and "shards" not in settings:
@@ -202,21 +205,3 @@ def _with_current_values(previous: dict[str, Any], current: ClusterSettings) -> 
     if current.replicas != previous.get("replicas"):
         updated.pop("wanted_replicas", None)  # the operator has chosen a number since
     return updated
-
-
-def _without_former_replicas(options: Options, state: StoredState) -> Options:
-    """Return `options` without a number of replicas that is left over from before `zkv admin set` raised it.
-
-    Raises SettingError if the number of nodes is too low for the cluster's replicas.
-    """
-    from zkv.core.manager.state.given_settings import would_undo_replicas
-
-    if type(options.replicas) is not int or options.shard_map or not would_undo_replicas(state, options.replicas):
-        return options
-    replicas = state.settings.replicas
-    if type(options.nodes) is int and options.nodes < replicas:
-        raise SettingError(
-            f"the cluster has grown to {replicas} replicas, which need {replicas} nodes: omit --nodes and --rep to "
-            f"resume it. To drop replicas, then run `zkv admin set --replicas {options.replicas}`"
-        )
-    return replace(options, replicas=None)

@@ -31,7 +31,6 @@ from zkv.launcher.spec import MANAGER, ClusterSpec
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.files.atomic import write_atomically
 from zkv.runtime.transport.secret import Secret, write_secrets
-from zkv.runtime.wal.verify import stored_state
 
 _TIMEOUT_S: Final = 120.0
 """The limit on each request and each wait."""
@@ -85,18 +84,10 @@ def _build_successor(
     write_secrets(old.secret, [Secret.new()], replace=False)
 
     changes = {name: spec.settings[name] for name in spec.given_settings if name in ("shards", "overflow", *LIVE)}
-    state = stored_state(data_dir / MANAGER)
     with _serving(old) as (kv, link):
         switch.discard_replaced(data_dir)
         manifest = dump_cluster(
-            kv,
-            link,
-            dump_dir,
-            changes | {"nodes": old.nodes},
-            say=say,
-            timeout_s=_TIMEOUT_S,
-            wal_copies=old.replicas,
-            given=None if state is None else state.given,
+            kv, link, dump_dir, changes | {"nodes": old.nodes}, say=say, timeout_s=_TIMEOUT_S, wal_copies=old.replicas
         )
     checks.check_machine(manifest.memory_bytes * old.replicas, old.nodes)
 

@@ -22,7 +22,7 @@ def welcomed(harness):
     return replies[wire.WELCOME][0]["min_in_sync"]
 
 
-def amended(stored, *, amend=False, keep="", **values):
+def amended(stored, *, amend=False, keep=None, **values):
     cluster = ClusterSettings(**values)
     config = ManagerConfig(in_memory=True, cluster=cluster, given=frozenset(values), amend=amend, keep=keep)
     return GivenSettings(config).amendment()(stored)

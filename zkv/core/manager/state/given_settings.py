@@ -5,8 +5,8 @@ that can be changed. Its variable is meant to stay set, and must not undo `zkv a
 therefore records the values that managers were given, and the variable applies a `LIVE` setting only if its value
 differs from that record. A state may lack that record, for example if it was recovered from the nodes.
 
-The flag may stay in a unit or a script too. It applies every given value, except that `replicas` falls only to a value
-that differs from the record, so that no restart drops the replicas that `zkv admin set` has added (SAFETY 74).
+The flag may stay in a unit or a script too, so it follows the same rule for the settings of `REDUNDANCY` (SAFETY 74).
+A launcher has its own record of what the user gave, and names the settings that must not change in `--keep`.
 
 A given `min_in_sync` needs no `--amend` if none has been chosen or given before.
 
@@ -16,11 +16,10 @@ former values therefore does not bring them back when it takes over.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 from zkv.core.manager.effects import StoredState
 from zkv.core.settings import (
@@ -28,6 +27,7 @@ from zkv.core.settings import (
     CHANGEABLE,
     LIVE,
     MIN_MEMORY_BYTES,
+    REDUNDANCY,
     TIMERS,
     ClusterSettings,
     ManagerConfig,
@@ -38,24 +38,22 @@ from zkv.errors import SettingError
 Amendment = Callable[[StoredState], StoredState]
 
 
-def would_undo_replicas(stored: StoredState, replicas: int) -> bool:
-    """Return whether this given number may be left over from before `zkv admin set` chose a higher one."""
-    if not stored.map.version or stored.cluster_version < 8 or replicas >= stored.settings.replicas:
-        return False
-    last_given = (stored.given or {}).get("replicas")
-    return last_given in (None, replicas)
-
-
 class GivenSettings:
     """The settings of the cluster that one manager process was given."""
 
     def __init__(self, config: ManagerConfig) -> None:
         self._config = config
-        kept = config.keep.split(",") if config.amend else ()
+        kept = config.keep.split(",") if config.amend and config.keep else ()
         given = config.given.difference(kept)
         self._values = {name: value for name, value in config.cluster.to_wire().items() if name in given}
         self._pending = frozenset(self._values if config.amend else ())
         """The settings that this process may still amend."""
+        self._only_if_new: tuple[str, ...] = ()
+        """The settings whose given values apply only if they differ from the record."""
+        if config.amends_changes_only:
+            self._only_if_new = LIVE
+        elif config.amend and config.keep is None:
+            self._only_if_new = REDUNDANCY
 
     def amendment(self) -> Amendment:
         """Return the function that amends the state with which a new `Manager` starts, or which it recovers."""
@@ -63,12 +61,10 @@ class GivenSettings:
 
     def observe(self, durable: StoredState) -> None:
         """Stop amending the settings whose given values have reached the state store."""
-        recorded: Mapping[str, Any] = {}
-        if self._config.amends_changes_only:
-            recorded = durable.given or {}
+        recorded = durable.given or {}
 
         def is_stored(name: str) -> bool:
-            recorded_value = recorded.get(name) if name in LIVE else None
+            recorded_value = recorded.get(name) if name in self._only_if_new else None
             return self._values[name] in (getattr(durable.intended, name), recorded_value)
 
         self._pending = frozenset(name for name in self._pending if not is_stored(name))
@@ -115,21 +111,29 @@ class GivenSettings:
             return "it applies only until the cluster has formed; start or drain nodes to change their number"
         if name != "nodes" and name not in CHANGEABLE:
             return "it is fixed when a cluster is created; to change it, load a dump into a new cluster"
-        if name == "replicas" and not self._config.shard_map and would_undo_replicas(stored, int(value)):
-            return (
-                f"a restart does not drop replicas that `zkv admin set` may have added; run it with --replicas {value}"
-            )
-        is_settable = name in LIVE and (name != "replicas" or stored.map.version != 0)
-        if self._config.amends_changes_only and is_settable:
-            if stored.given is None or stored.given.get(name) == value:
-                return f"{AMEND_ENV} does not undo `zkv admin set`; use that command if you want the given value"
-            if name == "memory_limit_bytes" and 0 < int(value) < MIN_MEMORY_BYTES:
-                return f"the limit is too small; did you mean {value}MiB?"
+        if self._may_be_left_over(name, stored):
+            return "a restart does not undo `zkv admin set`; use that command if you want the given value"
+        if self._config.amends_changes_only and name == "memory_limit_bytes" and 0 < int(value) < MIN_MEMORY_BYTES:
+            return f"the limit is too small; did you mean {value}MiB?"
         try:
             self._changed(stored.intended, name)
         except SettingError as error:
             return str(error)
         return None
+
+    def _may_be_left_over(self, name: str, stored: StoredState) -> bool:
+        """Return whether the given value of `name` may be older than a value of `zkv admin set`."""
+        if name not in self._only_if_new:
+            return False
+        if name == "replicas" and (not stored.map.version or self._config.shard_map):
+            return False  # that command cannot have changed it
+        value = self._values[name]
+        if stored.given is not None:
+            return bool(stored.given.get(name) == value)
+        if self._config.amends_changes_only:
+            return True
+        # Without a record, the flag does whatever deletes nothing.
+        return name == "replicas" and stored.cluster_version >= 8 and int(value) < stored.settings.replicas
 
     def _changed(self, settings: ClusterSettings, name: str) -> ClusterSettings:
         """Return `settings` with the given value of `name`. Raises SettingError."""
@@ -149,9 +153,7 @@ class GivenSettings:
             if self._obstacle(name, stored) is None:
                 stored = stored.intending(self._changed(stored.intended, name))
         # A value that is kept out for lack of a record is recorded too, or the next start would take it for a new one.
-        kept_out: tuple[str, ...] = ()
-        if stored.given is None:
-            kept_out = LIVE if self._config.amends_changes_only else ("replicas",)
+        kept_out = self._only_if_new if stored.given is None else ()
         recorded = {
             name: value
             for name, value in self._values.items()
@@ -159,8 +161,6 @@ class GivenSettings:
         }
         if "min_in_sync" in self._config.given and "min_in_sync" not in self._values:
             recorded["min_in_sync"] = self._config.cluster.min_in_sync  # or a restart without --keep would apply it
-        if not self._config.amend and "replicas" in (stored.given or {}):
-            recorded.pop("replicas", None)  # a launcher passes on its inherited number, which nobody has given
         return replace(stored, given={**(stored.given or {}), **recorded})
 
     def _is_first_choice(self, stored: StoredState) -> bool:

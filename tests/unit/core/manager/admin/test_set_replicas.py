@@ -15,37 +15,45 @@ from zkv.core.settings import ClusterSettings, ManagerConfig
 MIB = 2**20
 
 
-def restart(harness, replicas, *, amend=True, is_variable=False):
-    """Restart the manager with this option, and return the number of replicas that it then has."""
+def restart(harness, name, value, *, is_variable=False, keep=None):
+    """Restart the manager with this option, and return the value that it then has."""
     config = ManagerConfig(
         in_memory=True,
-        cluster=ClusterSettings(replicas=replicas),
-        given=frozenset({"replicas"}),
-        amend=amend,
+        cluster=ClusterSettings(**{name: value}),
+        given=frozenset({name}),
+        amend=True,
         amends_changes_only=is_variable,
+        keep=keep,
     )
     harness.disk = GivenSettings(config).amendment()(harness.disk)
     harness.start_manager(harness.manager.boot + 1)
     harness.run(1000)
-    return harness.manager.settings.replicas
+    return getattr(harness.manager.settings.settled(), name)
 
 
 @pytest.mark.parametrize("is_variable", [False, True])
-@pytest.mark.parametrize("has_record", [False, True])
-def test_rule_74_restart_lowers_the_replicas_only_to_a_new_value(is_variable, has_record):
-    harness = ManagerHarness(replicas=1, working=True)
-    if has_record:
-        restart(harness, 1, is_variable=is_variable)
-    assert harness.admin("set", replicas=3)
-    assert [restart(harness, given, is_variable=is_variable) for given in (1, 1, 2, 1)] == [3, 3, 2, 1]
+@pytest.mark.parametrize("name", ["replicas", "min_in_sync"])
+@pytest.mark.parametrize(("first", "chosen"), [(1, 3), (3, 1)])
+def test_rule_74_restart_applies_only_a_new_value(is_variable, name, first, chosen):
+    harness = ManagerHarness(working=True, **{name: first})
+    restart(harness, name, first, is_variable=is_variable)
+    assert harness.admin("set", **{name: chosen})
+    found = [restart(harness, name, given, is_variable=is_variable) for given in (first, first, 2, first)]
+    assert found == [chosen, chosen, 2, first]
 
 
-def test_rule_74_manager_that_a_launcher_restarts_does_not_make_the_first_number_a_new_one():
+@pytest.mark.parametrize("is_variable", [False, True])
+def test_rule_74_restart_without_a_record_drops_no_replicas(is_variable):
     harness = ManagerHarness(replicas=1, working=True)
-    restart(harness, 1, amend=False)
     assert harness.admin("set", replicas=3)
-    restart(harness, 3, amend=False)
-    assert restart(harness, 1) == 3
+    assert [restart(harness, "replicas", given, is_variable=is_variable) for given in (1, 1, 2, 1)] == [3, 3, 2, 1]
+
+
+def test_launcher_decides_by_itself_which_values_are_new():
+    harness = ManagerHarness(replicas=1, working=True)
+    restart(harness, "replicas", 1)
+    assert harness.admin("set", replicas=3)
+    assert [restart(harness, "replicas", 1, keep=keep) for keep in ("replicas", "")] == [3, 1]
 
 
 def test_rule_74_shard_keeps_a_replica_whose_disk_has_room():
