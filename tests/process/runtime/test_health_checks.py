@@ -142,3 +142,15 @@ def test_service_keeps_reporting_from_its_loop(container, local_cluster, argumen
     service = container("service", *arguments, f"--manager={cluster.manager}")
     service.await_health()
     assert service.next_report() == HEALTHY
+
+
+def test_backup_schedule_is_healthy_until_a_backup_fails(container, local_cluster, tmp_path):
+    cluster = local_cluster(nodes=1, replicas=1, **STEADY)
+    directory = tmp_path / "backups"
+    directory.mkdir()
+    flags = (f"--backup-dir={directory}", "--backup-every=1s", "--timeout=1", f"--manager={cluster.manager}")
+    schedule = container("backup", "admin", "backup", *flags)
+    eventually(lambda: "wrote and verified" in schedule.log.read_text(), "a backup is made")
+    schedule.await_health()
+    cluster.close()
+    eventually(lambda: schedule.health().startswith("the backup failed"), "the failure is reported")

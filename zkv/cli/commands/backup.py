@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 import time
 from contextlib import closing, suppress
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -21,6 +23,8 @@ from zkv.cli.common.signals import exit_on_signal
 from zkv.cli.common.unused_settings import log_unused_settings
 from zkv.core.backups import DEFAULT_KEEP, MANUAL, BackupSchedule
 from zkv.runtime.files.places import expand_home
+from zkv.runtime.health.check import HEALTHY, SILENCE_S
+from zkv.runtime.health.report import REPORT_MS, HealthReporter
 from zkv.runtime.logs.options import LogOptions
 from zkv.runtime.parent_process import parent_is_gone
 from zkv.text.render import as_json, byte_count, counted
@@ -146,6 +150,17 @@ def _run_until_stopped(process: BackupProcess) -> None:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
     process.watchdog.start()
     # A signal is the normal end, so the exit status is 0.
-    with closing(process.watchdog), suppress(click.exceptions.Exit), exit_on_signal():
+    with closing(process.watchdog), HealthReporter() as health, suppress(click.exceptions.Exit), exit_on_signal():
+        threading.Thread(target=_report_health, args=(process, health), daemon=True).start()
         while not parent_is_gone():
             time.sleep(process.step())
+
+
+def _report_health(process: BackupProcess, health: HealthReporter) -> None:
+    """Report from a thread, because a backup occupies the main one. Only the disk can block that without a timeout."""
+    while health.due_ms != inf:
+        if process.watchdog.slow_ms >= SILENCE_S * 1000:
+            health.report("the disk of the backups hangs or is slow")
+        else:
+            health.report(f"the backup failed: {process.report.error}" if process.report.error else HEALTHY)
+        time.sleep(REPORT_MS / 1000)
