@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.docs.pages import ROOT
 from tests.process.cli.web_page import button, confirm, fetch, in_browser
-from tests.process.support import STEADY, WAIT_S, eventually, run, succeed
+from tests.process.support import BRIEFLY_STEADY, STEADY, WAIT_S, eventually, run, succeed
 from tests.support.browser import browsing
 from tests.support.wording import check_wording
 from zkv import AccessDenied, CallReport, LocalCluster, TimedOut, WrongType
@@ -111,6 +111,36 @@ def test_page_injects_only_chosen_faults_and_is_no_longer_healthy_after_a_stop()
         wait_for_health(page, "no connection")
         assert page.locator(".silence").is_visible()
         assert not headline.is_visible()
+
+
+@in_browser
+@pytest.mark.slow
+def test_page_partitions_and_drains_only_the_chosen_node() -> None:
+    with (
+        LocalCluster(3, 2, shards=8, allow_faults=True, **BRIEFLY_STEADY) as cluster,
+        browsing(cluster.dashboard) as (page, errors),
+    ):
+
+        def inject(fault: str, node: str) -> None:
+            page.get_by_label("Target").click()
+            page.get_by_role("option", name=node).click()
+            button(page.locator(".faults"), fault).dblclick()
+            page.get_by_role("dialog").get_by_text(f"{fault} {node}?").wait_for()
+            confirm(page, fault)
+
+        def wait_for_nodes(*names: str) -> None:
+            page.locator(".about", has_text=f"{len(names)} nodes up").wait_for()
+            assert {node["name"] for node in cluster.wait_healthy()["nodes"] if node["state"] == "up"} == set(names)
+
+        wait_for_health(page, "healthy")
+        inject("Partition", "server2")
+        wait_for_nodes("server1", "server3")
+        button(page, "Restore all").click()
+        wait_for_nodes("server1", "server2", "server3")
+        inject("Drain", "server1")
+        wait_for_nodes("server2", "server3")
+        page.locator(".receipt b", has_text=re.compile("^0 lost")).wait_for()
+        assert errors == []
 
 
 @in_browser
