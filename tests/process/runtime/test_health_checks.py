@@ -12,6 +12,8 @@ import psutil
 import pytest
 
 from tests.process.support import BRIEFLY_STEADY, STEADY, WAIT_S, as_flags, command, environment, eventually
+from tests.support.processes import Children
+from tests.support.services import missing, start_etcd
 from zkv import Client
 from zkv.runtime.health.check import HEALTH_FILE_ENV, HEALTHY, SILENT, read_health
 from zkv.runtime.health.report import STARTING
@@ -109,6 +111,38 @@ def test_manager_and_nodes_are_healthy_while_they_do_their_jobs(container):
     assert [nodes[0].next_report() for _ in range(2)] == [HEALTHY] * 2
     for node in nodes:
         node.process.kill()
+
+
+@pytest.mark.slow
+def test_node_is_unhealthy_when_another_cluster_has_replaced_its_own(container):
+    flags = ("--in-memory", "--nodes=1", "--replicas=1", "--shards=4")
+    manager = container("manager", "manager", "--bind=tcp://127.0.0.1:0", *flags)
+    endpoint = manager.await_endpoint()
+    leftover = container("leftover", "node", "--name=a", f"--manager={endpoint}")
+    with Client(endpoint, timeout_s=WAIT_S) as kv:
+        kv.put("key", 1)
+    leftover.await_health()
+    manager.process.kill()
+    manager.process.wait()
+    pause(leftover.process.pid, leftover.file)
+    container("successor", "manager", f"--bind={endpoint}", *flags)
+    container("node", "node", "--name=b", f"--manager={endpoint}").await_health()
+    leftover.process.send_signal(signal.SIGCONT)
+    eventually(lambda: "belongs to cluster" in leftover.health(), "the node reports the other cluster")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(bool(missing("etcd")), reason=str(missing("etcd")))
+def test_standby_is_healthy_while_it_reaches_etcd(container):
+    with Children() as children:
+        url, (etcd,) = start_etcd(children, 1)
+        flags = (f"--state={url}", "--bind=tcp://127.0.0.1:0", "--nodes=1", "--replicas=1", "--founding", "--insecure")
+        leader = container("leader", "manager", *flags)
+        eventually(lambda: "not every shard" in leader.health(), "the first manager leads")
+        standby = container("standby", "manager", *flags)
+        standby.await_health()
+        etcd.kill()
+        eventually(lambda: "etcd" in standby.health(), "the standby misses etcd")
 
 
 @pytest.mark.slow
