@@ -562,6 +562,7 @@ class AdminLink:
         """Send `request` until a frame of kind `reply_kind` arrives for it, and return that frame."""
         sender = random_id()
         frame = encode(request, 0, sender, 0, 0)
+        hello = encode(ClientHello(__version__), 0, sender, 0, 0)
         absent_at = now_s() + self._absent_s
         deadline = now_s() + self._timeout_s
         resend_s = _RESEND_S
@@ -583,6 +584,8 @@ class AdminLink:
                 if now >= resend_at or links.manager_changed:
                     links.drop_queued(lambda address: address == MANAGER)
                     links.send(MANAGER, frame)
+                    if resend_s > _RESEND_S:  # a node ignores most requests of a user, but names its manager for this
+                        links.send(MANAGER, hello)
                     self._sends += 1
                     links.manager_changed = False
                     resend_at = now + resend_s
@@ -601,7 +604,7 @@ class AdminLink:
                     if kind == wire.REFUSED:
                         trouble = self._transient_reason(read(Refused, reply))
                     elif _kind_for(0, reply) == reply_kind:  # only a node replies in this way: ask for its manager
-                        links.send(MANAGER, encode(ClientHello(__version__), 0, sender, 0, 0))
+                        links.send(MANAGER, hello)
         finally:
             self._links.drop_queued(lambda _: True)  # otherwise the next call would send this abandoned request
         why = (

@@ -88,8 +88,13 @@ def test_node_hands_out_nothing_without_the_right_secret(orphaned, tmp_path):
 
 
 def test_tool_that_is_given_a_node_names_the_manager_that_it_lacks(orphaned):
-    for addresses in (orphaned.manager, orphaned.addresses[1]):
-        link = AdminLink(addresses, WAIT_S, absent_s=0.1, secret=orphaned.secret)
+    node = orphaned.addresses[1]
+    for addresses, secret in (
+        (orphaned.manager, orphaned.secret),
+        (node, orphaned.secret),
+        (node, orphaned.user_secret),
+    ):
+        link = AdminLink(addresses, WAIT_S, absent_s=0.1, secret=secret)
         with link, pytest.raises(ManagerUnreachable, match=f"at {orphaned.manager}: nothing listens"):
             link.status()
 
