@@ -18,7 +18,7 @@ from zkv.errors import ZkvError
 from zkv.monitor.rates import Rate, combine_rates, rates_between
 from zkv.monitor.summaries import Summarizer, TimelineEntry
 from zkv.monitor.top import combine_usage, usage_reports
-from zkv.monitor.unmanaged import unserved_shards
+from zkv.monitor.unmanaged import Reports, read_only_shards, unserved_shards
 from zkv.runtime.clock import now_ms
 from zkv.text.labels import operation_word
 from zkv.text.unmanaged import describe_service
@@ -107,6 +107,8 @@ class Observer:
         self._last_event = 0
         self._outage = ""
         """Why the manager failed to reply to the last poll that it missed."""
+        self._unmanaged_reports: Reports = {}
+        """The latest replies of the nodes, if the manager has been silent since before them."""
         self._wakeup = threading.Event()
         self._fast_until_s = 0.0
         self._top_ms = 0
@@ -134,19 +136,21 @@ class Observer:
             if self.view.is_fresh:
                 logging.getLogger(__name__).warning("the status is no longer current: %s", error)
             self._outage = str(error).partition(": start ")[0]
-            view = self.view = self._without_manager(self.view, self.view.unserved_shards)
+            view = self.view = self._without_manager(self.view, self._unmanaged_reports)
         if view.status and (not view.samples or abs(now_ms - view.samples[-1].time_ms) >= 900 * POLL_S):
             self.view = self._poll_nodes(view, now_ms)
 
-    def _without_manager(self, view: View, unserved: Sequence[int] | None) -> View:
-        """Return the view of a cluster whose manager has not replied. `unserved` is as in `View`."""
-        summary = self._outage
-        if unserved is not None:
-            summary = f"{describe_service(len(view.map.shards), len(unserved))} ({self._outage})"
-        return replace(view, summary=summary, is_fresh=False, unserved_shards=unserved)
+    def _without_manager(self, view: View, reports: Reports) -> View:
+        """Return the view of a cluster whose manager has not replied, given the nodes that have replied since."""
+        if not reports:
+            return replace(view, summary=self._outage, is_fresh=False, unserved_shards=None)
+        unserved = unserved_shards(view.map, reports)
+        service = describe_service(len(view.map.shards), len(unserved), read_only_shards(reports))
+        return replace(view, summary=f"{service} ({self._outage})", is_fresh=False, unserved_shards=unserved)
 
     def _poll_manager(self, view: View, now_ms: int) -> View:
         status = self._source.status()
+        self._unmanaged_reports = {}
         if status["cluster"] != view.status.get("cluster"):
             view = View()
             self._summarizer = Summarizer()
@@ -186,7 +190,8 @@ class Observer:
         reports = self._source.timings(view.status, NODE_TIMEOUT_S, census_age_ms=self._census_age_ms(view, now_ms))
         view = _with_usage(view, reports)
         if not view.is_fresh:
-            view = self._without_manager(view, unserved_shards(view.map, reports) if reports else None)
+            self._unmanaged_reports = reports
+            view = self._without_manager(view, reports)
         rates: dict[tuple[str, str], list[Rate]] = {}
         for boot in reports.keys() & view.reports:
             for op, rate in rates_between(view.reports[boot], reports[boot]).items():

@@ -32,6 +32,11 @@ def unserved_shards(map: ShardMap, reports: Reports) -> list[int]:
     return unserved
 
 
+def read_only_shards(reports: Reports) -> int:
+    """Return the number of shards that refuse writes, because they have fewer replicas than `min_in_sync`."""
+    return sum(report.get("thin_shards", 0) for report in reports.values())
+
+
 def unmanaged_status(map: ShardMap, reports: Reports) -> dict[str, Any]:
     """Return what `zkv status --json` prints in place of the manager's status."""
     unserved = unserved_shards(map, reports)
@@ -62,5 +67,6 @@ def unmanaged_status(map: ShardMap, reports: Reports) -> dict[str, Any]:
         "map_version": map.version,
         "shards": len(map.shards),
         "unserved_shards": unserved,
+        "read_only_shards": read_only_shards(reports),
         "nodes": nodes,
     }

@@ -11,17 +11,19 @@ from zkv.text.cluster import spans
 from zkv.text.render import counted, table
 
 
-def describe_service(shards: int, unserved: int) -> str:
+def describe_service(shards: int, unserved: int, read_only: int) -> str:
     """Return one line that says how much of a cluster is served without its manager."""
     if unserved:
         return f"no manager responds, and {unserved} of {counted(shards, 'shard')} are NOT served"
+    if read_only:
+        return f"no manager responds, and {read_only} of {counted(shards, 'shard')} REFUSE writes (too few replicas)"
     return "no manager responds, but the nodes serve all keys"
 
 
 def unmanaged_text(status: Mapping[str, Any], *, is_launched: bool) -> str:
     """Format the output of `zkv status`. `is_launched` says whether `zkv launch` can restart the manager."""
     unserved = status["unserved_shards"]
-    service = describe_service(status["shards"], len(unserved))
+    service = describe_service(status["shards"], len(unserved), status["read_only_shards"])
     lines = [
         f"{status['health']}: {counted(status['shards'], 'shard')}, map version {short_version(status['map_version'])}",
         f"{service}: {spans(unserved)}" if unserved else service,

@@ -2,6 +2,7 @@
 
 import json
 from functools import partial
+from itertools import count
 
 import pytest
 
@@ -50,3 +51,20 @@ def test_status_without_a_manager_shows_the_shards_that_are_served(local_cluster
         assert zkv("launch", "restart", "manager").returncode == 0
         eventually(lambda: poll().is_fresh, "the manager is back")
         assert observer.view.unserved_shards is None
+
+
+def test_status_without_a_manager_says_that_writes_are_refused(local_cluster, monkeypatch):
+    monkeypatch.setattr("zkv.runtime.client.admin_link._REPLY_S", WAIT_S)
+    monkeypatch.setattr("zkv.cli.common.admin_context.CONNECT_RETRY_S", 0)
+    cluster = local_cluster(nodes=2, replicas=2, min_in_sync=2, shards=4, manager_restart=False, **STEADY)
+    with AdminLink(cluster.manager, WAIT_S, absent_s=0) as link, cluster.client(timeout_s=WAIT_S) as kv:
+        cluster.kill("server2")
+        kv.mget([f"key{number}" for number in range(50)])
+        eventually(lambda: [report["thin_shards"] for report in link.timings(link.status(), 1).values()] == [4], "thin")
+        observer = Observer(link)
+        observer.poll(0)
+        cluster.kill("manager")
+
+        assert "4 of 4 shards REFUSE writes" in run("admin", "status", ZKV_RUN_DIR=str(cluster.run_dir)).stdout
+        times_ms = count(1000, 1000)
+        eventually(lambda: observer.poll(next(times_ms)) or "REFUSE" in observer.view.summary, "the monitor says so")
