@@ -117,29 +117,35 @@ def test_page_injects_only_chosen_faults_and_is_no_longer_healthy_after_a_stop()
 @pytest.mark.slow
 def test_page_partitions_and_drains_only_the_chosen_node() -> None:
     with (
-        LocalCluster(3, 2, shards=8, allow_faults=True, **BRIEFLY_STEADY) as cluster,
+        LocalCluster(3, 2, shards=8, allow_faults=True, manager_restart=False, **BRIEFLY_STEADY) as cluster,
         browsing(cluster.dashboard) as (page, errors),
     ):
 
-        def inject(fault: str, node: str) -> None:
+        def ask(fault: str, node: str) -> None:
             page.get_by_label("Target").click()
             page.get_by_role("option", name=node).click()
             button(page.locator(".faults"), fault).dblclick()
             page.get_by_role("dialog").get_by_text(f"{fault} {node}?").wait_for()
-            confirm(page, fault)
 
         def wait_for_nodes(*names: str) -> None:
             page.locator(".about", has_text=f"{len(names)} nodes up").wait_for()
             assert {node["name"] for node in cluster.wait_healthy()["nodes"] if node["state"] == "up"} == set(names)
 
         wait_for_health(page, "healthy")
-        inject("Partition", "server2")
+        ask("Partition", "server2")
+        confirm(page, "Partition")
         wait_for_nodes("server1", "server3")
         button(page, "Restore all").click()
         wait_for_nodes("server1", "server2", "server3")
-        inject("Drain", "server1")
+        ask("Drain", "server1")
+        confirm(page, "Drain")
         wait_for_nodes("server2", "server3")
         page.locator(".receipt b", has_text=re.compile("^0 lost")).wait_for()
+
+        ask("Kill", "server2")
+        cluster.kill("manager")
+        button(page.get_by_role("dialog"), "Kill").click()
+        page.locator(".q-notification__message", has_text="Start it again").wait_for()
         assert errors == []
 
 

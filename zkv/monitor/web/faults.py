@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv.client import Client
 from zkv.core.placement.initial import natural_order
-from zkv.errors import UsageError
+from zkv.errors import ManagerUnreachable, UsageError
 from zkv.launcher.control.channel import call
 from zkv.launcher.files.rundir import RunDir
 from zkv.monitor.canary import Canary
@@ -66,8 +66,11 @@ class FaultActions:
 
     def inject(self, fault: str, target: Target) -> None:
         """Apply one of `FAULTS` to a node, if the same process is still up."""
-        with self._lock:
-            self._inject(fault, target)
+        try:
+            with self._lock:
+                self._inject(fault, target)
+        except ManagerUnreachable as error:  # its text advises starting a cluster
+            raise UsageError("No manager responds. Start it again before you inject a fault.") from error
         self._observer.expect_change()
 
     def add_node(self) -> None:
