@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter, deque
 from collections.abc import Mapping
+from math import inf
 from typing import Any, Final, NamedTuple
 
 from zkv.core.manager.admin.health import (
@@ -85,6 +86,8 @@ class Summarizer:
         """For each failure that no takeover has resolved yet, the time since which writes have been waiting."""
         self._is_starting = False
         """Whether the next takeover ends a start from the disks, and not a failure."""
+        self._manager_start_ms = -inf
+        """When the manager last started or took the lead in a cluster that had formed."""
         self._move_counts: Counter[str] = Counter()
         self._most_short = 0
         """The peak number of under-replicated shards during the current repair."""
@@ -100,6 +103,7 @@ class Summarizer:
         self.counts[kind] += 1
         if event.get("is_start"):
             self.counts["manager_start"] += 1
+            self._manager_start_ms = time_ms
         if "absence" in event:
             entry = entry._replace(kind=shown_kind(event), write_impact="")
             if entry.kind == MISSING:
@@ -133,6 +137,7 @@ class Summarizer:
                 del self.joins[next(iter(self.joins))]
         elif kind == "formed":
             self.timeline.clear()  # it holds only the initial joins
+            self._manager_start_ms = -inf
             entry = entry._replace(write_impact="writes are accepted")
         elif kind == "healed":
             self._failures.clear()
@@ -148,7 +153,9 @@ class Summarizer:
         causes = {
             entry: since for entry, since in self._unserved.items() if decided_ms - entry.time_ms < CAUSE_WINDOW_MS
         }
-        about = "about" if causes and all(entry.kind != "isolated" for entry in causes) else "at least"
+        has_known_causes = bool(causes) and all(entry.kind != "isolated" for entry in causes)
+        may_predate_manager = any(since - self._manager_start_ms < CAUSE_WINDOW_MS for since in causes.values())
+        about = "about" if has_known_causes and not may_predate_manager else "at least"
         writes = f"writes interrupted for {about} {format_duration(time_ms - min([decided_ms, *causes.values()]))}"
         for place, entry in enumerate(list(self.timeline)):
             if entry in causes:

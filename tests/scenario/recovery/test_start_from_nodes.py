@@ -67,6 +67,16 @@ def test_rule_75_node_that_has_seen_the_manager_of_another_cluster_offers_no_map
     assert read_all(cluster, client) is None
 
 
+def test_timeout_names_the_manager_if_a_failed_replica_cannot_be_replaced():
+    cluster = filled_cluster(shards=1)
+    client = cluster.client("reader")
+    assert read_all(cluster, client) == ITEMS
+    cluster.crash_manager()
+    cluster.crash_node(cluster.by_boot[cluster.map.shards[0].replicas[1]].name)
+    cluster.until(lambda: read_all(cluster, client) is None)
+    assert "no manager responds" in cluster.ask(client, operations.GET, ["key0"]).failure.text
+
+
 def test_client_that_has_started_from_a_node_greets_the_manager_when_it_needs_a_map():
     cluster = filled_cluster()
     client = Newcomer(cluster, "new", ["server1"])

@@ -16,6 +16,15 @@ def test_summary_counts_the_unserved_shards_after_a_first_takeover():
     assert "keys are served" not in summary
 
 
+def test_outage_that_a_new_manager_has_found_is_a_lower_bound():
+    summarizer = Summarizer()
+    summarizer.add_event({"kind": "manager", "time_ms": 0, "is_start": True, "text": ""})
+    for time_ms, word in ((20, "at least"), (600_000, "about")):
+        summarizer.add_event({"kind": "death", "time_ms": time_ms, "node": f"server{time_ms}", "text": ""})
+        summarizer.add_event({"kind": "takeover", "time_ms": time_ms + 50, "duration_ms": 50, "text": ""})
+        assert summarizer.timeline[-1].write_impact == f"writes interrupted for {word} 50 ms"
+
+
 def test_summary_of_a_backfill_that_starts_slowly_gives_no_time():
     summarizer = Summarizer()
     for now_ms, sent in ((0, 0), (7000, 1)):

@@ -18,6 +18,7 @@ from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
 from zkv.core.protocol.messages import Accuse, ClientHello, Hello, MapPull, encode
 from zkv.core.shardmap import UP
 
+MANAGER_SILENCE_MS: Final = 1000.0
 HELLO_MS: Final = 100.0
 """Interval between pings to a node that has not replied."""
 REPORT_AFTER_MS: Final = 300.0
@@ -126,6 +127,11 @@ class Liveness:
             self._contact_ms = min(now_ms - self._first_hello_ms, CONTACT_MAX_MS)
         self.welcomed_ms = now_ms
         self.lacks_welcome = False
+
+    def is_manager_silent(self) -> bool:
+        """Return whether the manager has owed a reply for so long that an error should say so."""
+        now_ms = self.state.now_ms
+        return now_ms - self.pending_peers.awaited.get(MANAGER, now_ms) >= MANAGER_SILENCE_MS
 
     def on_first_map_from_node(self) -> None:
         """Record that the client starts without a manager. `pull_map` then greets the manager until it replies."""

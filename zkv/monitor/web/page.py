@@ -121,7 +121,8 @@ class DashboardPage:
             return
         self._title = f"{charts.health_of(view)} · zkv"
         up = sum(node["state"] == "up" for node in status["nodes"])
-        about = f"{counted(up, 'node')} up · {status['shards']:,} shards" if view.is_fresh else "last known state"
+        shards = counted(status["shards"], "shard")
+        about = f"{counted(up, 'node')} up · {shards}" if view.is_fresh else "last known state"
         self._about.content = f"zkv cluster {status['cluster'][:8]} · {about} · times are in {charts.page_zone()}"
         if view.map is not previous.map:
             self._strips = charts.shard_strips(view.map)
