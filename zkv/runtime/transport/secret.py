@@ -225,7 +225,7 @@ def _check_access(path: str, status: os.stat_result) -> None:
         return
     advice = f"run chmod 600 {path}"
     if _is_mounted_read_only(path):
-        advice = f"give it mode 600 or 440 at its source, or in a container mount it below {_ENGINE_SECRETS}"
+        advice = f"give it mode 600 or 440 at its source, or with Docker or podman mount it below {_ENGINE_SECRETS}"
     raise SettingError(f"other users can read or change the secret {path}: {advice}")
 
 
@@ -244,10 +244,9 @@ def _advice_for_reading(path: str) -> str:
 
 
 def _is_provided_by_engine(path: str) -> bool:
-    """Return whether a file is a container's secret. Some ordinary machines have /run/secrets too, but writable."""
-    if not os.path.realpath(path).startswith(f"{_ENGINE_SECRETS}/"):
-        return False
-    return _is_mounted_read_only(path) or any(map(os.path.exists, _CONTAINER_MARKS))
+    """Return whether a file is a container's secret. Some ordinary machines have /run/secrets too."""
+    is_in_container = any(map(os.path.exists, _CONTAINER_MARKS))
+    return is_in_container and os.path.realpath(path).startswith(f"{_ENGINE_SECRETS}/")
 
 
 def _is_mounted_read_only(path: str) -> bool:

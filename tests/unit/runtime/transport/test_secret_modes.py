@@ -29,14 +29,14 @@ def place(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("mode", [0o644, 0o664, 0o444, 0o777])
-@pytest.mark.parametrize("surroundings", ["in_container", "read_only"])
-def test_secret_from_an_engine_may_have_any_mode(place, mode, surroundings):
-    assert read_secrets(str(place("secrets", mode, **{surroundings: True})))
+def test_secret_from_an_engine_may_have_any_mode(place, mode):
+    assert read_secrets(str(place("secrets", mode, in_container=True)))
 
 
-def test_open_secret_in_that_folder_of_an_ordinary_machine_is_refused(place):
-    with pytest.raises(SettingError, match="chmod 600"):
-        read_secrets(str(place("secrets", 0o644)))
+@pytest.mark.parametrize("read_only", [False, True])  # as under systemd's ProtectSystem=strict
+def test_open_secret_in_that_folder_of_an_ordinary_machine_is_refused(place, read_only):
+    with pytest.raises(SettingError, match=r"other users.* 600"):
+        read_secrets(str(place("secrets", 0o644, read_only=read_only)))
 
 
 def test_open_secret_elsewhere_in_a_container_is_refused_also_through_a_link(place, tmp_path):
@@ -49,7 +49,7 @@ def test_open_secret_elsewhere_in_a_container_is_refused_also_through_a_link(pla
 
 
 def test_unreadable_secret_from_an_engine_gets_advice_for_the_host(place, monkeypatch):
-    path = place("secrets", 0o600, read_only=True)
+    path = place("secrets", 0o600, in_container=True)
 
     def refuse(*_):
         raise PermissionError(errno.EACCES, "Permission denied")
