@@ -31,6 +31,8 @@ def snapshot(item: Any, seen: dict[int, int]) -> Any:
     """Return a snapshot of an object as nested lists and tuples. An object seen before is replaced by a reference."""
     if isinstance(item, SCALAR):
         return item
+    if isinstance(item, type):  # its attributes can be temporary objects, whose ids are used again
+        return item.__qualname__
     if isinstance(item, set | frozenset):  # a copy may have another order
         return [snapshot(element, seen) for element in sorted(item, key=repr)]
     if isinstance(item, tuple | list | bytearray | deque):
