@@ -28,7 +28,7 @@ def test_plan_overwritten_by_refused_old_start_is_rebuilt(tmp_path):
     with LocalCluster(2, 2, data_dir=data, **options) as cluster, cluster.client() as kv:
         kv.put("key", 1)
     before = previous_cluster(str(data))
-    del before["options"], before["is_copy"]
+    del before["options"], before["given"], before["is_copy"]  # only the overwritten plan had these
     leave_traces_of_refused_start(data)
     assert previous_cluster(str(data)) == before
     with LocalCluster(data_dir=data) as cluster, cluster.client() as kv:
