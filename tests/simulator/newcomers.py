@@ -51,8 +51,8 @@ class Newcomer(ClientProcess):
             return
         for endpoint, request in [*self.leaders.requests(self.now_ms(), frame), (self.leaders.current, frame)]:
             if endpoint in self._names:
-                node = self.sim.nodes[self._names[endpoint]]
-                self.sim.network.send(self.pid, node.pid, (self.pid.encode(), request))
+                if node := self.sim.nodes.get(self._names[endpoint]):
+                    self.sim.network.send(self.pid, node.pid, (self.pid.encode(), request))
             elif not self.is_cut_off:
                 super().send(MANAGER, request)
 
@@ -82,4 +82,5 @@ class Newcomer(ClientProcess):
 
     def _has_running_source(self) -> bool:
         sources = self.leaders.map_sources
-        return any(self.sim.nodes[name].alive for endpoint, name in self._names.items() if endpoint in sources)
+        running = {name for name, node in self.sim.nodes.items() if node.alive}  # a listed node may have been removed
+        return any(name in running for endpoint, name in self._names.items() if endpoint in sources)

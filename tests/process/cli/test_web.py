@@ -227,7 +227,8 @@ def test_metrics_are_public_and_page_requires_token(tmp_path: Path) -> None:
         eventually(lambda: total("zkv_backup_age_seconds", schedule="launcher"), "the first backup is shown")
         cluster.set_namespace("shop", quota="1MiB")
         eventually(lambda: total("zkv_namespace_quota_bytes", namespace="shop") == 2**20, "the quota is shown")
-        assert set(re.findall(r"\bzkv_\w+", used)) <= {
+        without_manager = {"zkv_unmanaged_unserved_shards"}  # tests/unit/monitor/test_unmanaged.py has it
+        assert set(re.findall(r"\bzkv_\w+", used)) - without_manager <= {
             name for sample in samples() for name in (sample.name, sample.name.removesuffix("_sum"))
         }
         cluster.kill("server1")

@@ -67,6 +67,18 @@ def test_rule_75_node_that_has_seen_the_manager_of_another_cluster_offers_no_map
     assert read_all(cluster, client) is None
 
 
+def test_client_without_a_manager_reports_no_silent_node_to_the_node_that_it_lists_first():
+    cluster = filled_cluster()
+    cluster.crash_manager()
+    cluster.nodes["server1"].pause()
+    client = Newcomer(cluster, "new", ["server1", "server2"])
+    assert read_all(cluster, client) is None
+    cluster.nodes["server1"].resume()
+    assert read_all(cluster, client) == ITEMS
+    counters = cluster.nodes["server1"].core.state.counters
+    assert (counters["malformed frames"], counters["forbidden frames"]) == (0, 0)
+
+
 def test_timeout_names_the_manager_if_a_failed_replica_cannot_be_replaced():
     cluster = filled_cluster(shards=1)
     client = cluster.client("reader")

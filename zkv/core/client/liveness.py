@@ -180,6 +180,8 @@ class Liveness:
     def report_silent_nodes(self) -> None:
         """Report to the manager the nodes that are up according to the map but do not reply to this client."""
         state = self.state
+        if self.lacks_welcome:  # the address that stands for the manager may still be that of a node
+            return
         if state.now_ms - self._reported_ms < REPORT_INTERVAL_MS:
             return
         silent = [
