@@ -13,7 +13,9 @@ from tests.simulator.checks.map_changes import LossForgotten
 from tests.simulator.cluster import SimCluster
 from tests.simulator.composition import compose
 from tests.simulator.disk import SimDisk
+from tests.simulator.hosts.part import Disturbed
 from tests.simulator.processes import MANAGER_PID, ClientProcess
+from tests.simulator.recipes.calls import Calls
 from tests.simulator.recipes.part import RecipePart
 from tests.simulator.run import SimRun
 from tests.simulator.variants.disk_run import DiskCluster
@@ -177,6 +179,36 @@ async def test_lock_ends_early_only_if_cluster_time_drifts_more_than_the_manual_
             second_token = await part.kv.lock("report").acquire(0)
     assert first.held == is_early
     assert second_token > first_token
+
+
+async def pop_after(part, interference):
+    """Run the activity `cancel_pop` without a cancellation, and await `interference(key)` before its pop."""
+
+    async def interfere(pop):
+        await interference("deque")
+        await pop
+
+    part.unique = lambda: "deque"
+    part.cancel_soon = interfere
+    await Calls(part).cancel_pop()
+
+
+@on_host(RecipePart, ClusterSettings(nodes=1, replicas=1, shards=1, memory_limit_bytes=2000, eviction="lru"))
+async def test_pop_may_find_nothing_if_its_deque_was_evicted(part):
+    async def fill_node(key):
+        for number in range(30):
+            await part.kv.put(f"filler{number}", "x" * 200)
+
+    with pytest.raises(Disturbed) as raised:
+        await pop_after(part, fill_node)
+    assert isinstance(raised.value.__cause__, IndexError)
+
+
+@on_host(RecipePart)
+async def test_pop_must_find_its_item_if_nodes_may_not_evict(part):
+    with pytest.raises(Violation) as raised:
+        await pop_after(part, part.kv.delete)
+    assert raised.value.kind == "lost-write"
 
 
 def test_heir_may_stop_while_the_state_store_saves_its_handover():

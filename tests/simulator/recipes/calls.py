@@ -135,7 +135,11 @@ class Calls:
         """Cancel a pop, whose item must then be put back."""
         deque = self._part.kv.deque(self._part.unique())
         await deque.extend("ab")
-        is_cancelled = await self._part.cancel_soon(deque.popleft(timeout_s=self._rng.choice((0, 1))))
+        try:
+            is_cancelled = await self._part.cancel_soon(deque.popleft(timeout_s=self._rng.choice((0, 1))))
+        except IndexError as error:
+            self._part.require(False, "lost-write", f"{error} after a push")  # unless it was evicted or its shard reset
+            raise Disturbed(f"{error} after a push") from error
         left: Any = await deque.get(slice(None))
         expect(left == (["a", "b"] if is_cancelled else ["b"]), f"a pop has left {left}; cancelled: {is_cancelled}")
 
