@@ -143,3 +143,25 @@ def test_primary_does_not_ask_for_the_room_of_keys_that_it_has_lost_since_a_writ
     cache.cluster.advance(100)
     usage = cache.cluster.manager.core.state.allocator._reports_about("cache")[cache.node.core.boot]
     assert usage.needed_bytes == usage.used_bytes + growth
+
+
+@pytest.mark.parametrize("is_written_again", [False, True])
+def test_key_is_kept_only_while_a_write_to_that_key_waits(monkeypatch, is_written_again):
+    cache = Cache(monkeypatch)
+    cluster = cache.cluster
+    key = cluster.key("cache", 0)
+    cluster.put(cluster.writer.process, {key: b"v" * (QUOTA * 6 // 10)})
+    cache.put()
+    cache.put()
+    cluster.advance(2000)
+    assert cache.quota.admit(QUOTA // 5, {key}) == wire.BUSY
+    cluster.advance(50)
+    assert cache.quota.admit(QUOTA // 5, {key}) == wire.OK
+    # A write at another primary needs the room of the key, so further writes have to wait here.
+    other = next(core for core in cluster.cores if core is not cache.node.core).memory.policies.quotas["cache"]
+    written = key if is_written_again else cluster.key("cache", 0)
+    for _ in range(40):
+        other.admit(QUOTA * 6 // 10)
+        cluster.advance(20)
+        cache.quota.admit(QUOTA // 25, {written})
+    assert bool(cluster.existing([key])) == is_written_again

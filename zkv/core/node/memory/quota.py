@@ -97,6 +97,8 @@ class Quota:
         """The keys of the last request that needed room."""
         self._kept: Set[Key] = frozenset()
         """Those whose eviction would not help its write, or would make it fail."""
+        self._kept_until_ms = -inf
+        """Only the retries of that write extend this time. Other writes may be waiting for the room of those keys."""
         self._newest: Set[Key] = frozenset()
         """The keys of the last large transaction. Until `_unsettled_until_ms`, only a waiting write evicts them."""
         self._waiters: dict[bytes, tuple[int, float]] = {}
@@ -177,6 +179,8 @@ class Quota:
         if plan in EVICTING:
             self._approved_bytes = max(self._approved_bytes, growth)
             self._kept = kept
+        if kept == self._kept:
+            self._kept_until_ms = self.state.now_ms + WANTED_MS
         return wire.BUSY
 
     def plan(self, growth: int, kept: Set[Key], holder: bytes | None = None) -> Plan:
@@ -426,6 +430,7 @@ class Quota:
             self._wanted_bytes = 0
             self._approved_bytes = 0
             self._spared = ()
+        if now_ms >= self._kept_until_ms:
             self._kept = frozenset()
         if now_ms >= self._unsettled_until_ms:
             self._newest = frozenset()
