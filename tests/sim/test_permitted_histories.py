@@ -6,18 +6,21 @@ from functools import partial
 
 import pytest
 
+from tests.checkers.linearizability import LOADED
 from tests.checkers.violations import Violation
 from tests.simulator.checks import liveness
 from tests.simulator.checks.lease_safety import LeaseChecker
 from tests.simulator.checks.map_changes import LossForgotten
+from tests.simulator.checks.write_ledger import WriteLedger
 from tests.simulator.cluster import SimCluster
 from tests.simulator.composition import compose
 from tests.simulator.disk import SimDisk
 from tests.simulator.hosts.part import Disturbed
-from tests.simulator.processes import MANAGER_PID, ClientProcess
+from tests.simulator.processes import LONG_TTL_MS, MANAGER_PID, ClientProcess
 from tests.simulator.recipes.calls import Calls
 from tests.simulator.recipes.part import RecipePart
 from tests.simulator.run import SimRun
+from tests.simulator.variants import dump_clients
 from tests.simulator.variants.disk_run import DiskCluster
 from tests.simulator.variants.standby_run import StandbyCluster
 from tests.support.hosts import on_host
@@ -38,12 +41,12 @@ def until(sim, condition):
         assert sim.clock.next(limit_ms)
 
 
-def call(sim, op, value=None):
+def call(sim, op, value=None, ttls=None):
     """Read or write one key with a new client, record that in the history, and return the value."""
     client = ClientProcess(sim, f"client{len(sim.processes)}", subscribed=True)
     sim.processes[client.pid] = client
     operation = sim.history.begin(client.pid, operations.TABLE[op].effect, "key", value, sim.clock.now_ms)
-    client.submit(op, ["key"], value and [value], 10_000.0, ([operation], client.kill))
+    client.submit(op, ["key"], value and [value], 10_000.0, ([operation], client.kill), ttls=ttls)
     until(sim, lambda: not client.alive)
     assert operation.outcome == "ok"
     return operation.value
@@ -277,3 +280,47 @@ def test_operator_ends_the_wait_for_a_crashed_member_that_alone_knew_the_time(wi
 def test_wait_for_a_member_that_alone_knew_the_time_ends_when_it_is_forgotten(without_time, monkeypatch):
     monkeypatch.setattr(roster, "FORGET_DOWN_MS", 2000.0)
     until(without_time.sim, lambda: without_time.sim.nodes["server1"].knows_time)
+
+
+def load_across_a_wrong_date():
+    """Return the part of a run whose load was interrupted by a full stop, after which the date was hours ahead."""
+    part = compose(1, ["disks", "dumps"]).parts["dumps"]
+    part.sim = sim = DiskCluster(1, ClusterSettings(nodes=1, replicas=1, shards=1, history_bytes=2**20))
+    sim.ledger = WriteLedger()
+    part._schedule_command = lambda: None
+    call(sim, operations.PUT, "old", ttls=[LONG_TTL_MS])
+    dump = part._dump()
+    until(sim, lambda: not dump.alive)
+    load = part._load(dump_clients.with_key_prefix(sim, dump.data, LOADED))
+    until(sim, lambda: load.puts)
+    sim.crash_manager()
+    sim.crash_node("server1")
+    sim.counters["crashes of all nodes"] += 1
+    wall_ms = sim.manager.wall_ms + int(sim.clock.now_ms)
+    sim.start_manager().wall_ms = wall_ms + 10**7
+    sim.start_node("server1")
+    until(sim, lambda: not load.alive)
+    (row,) = (row for row in sim.ledger.rows[0].values() if row.key.startswith(LOADED))
+    assert row.expires_ms - load.puts[0].expires_ms > 0.9 * 10**7
+    return part
+
+
+def test_loaded_key_keeps_its_remaining_ttl_if_a_wrong_date_moves_cluster_time():
+    part = load_across_a_wrong_date()
+    part._check_loaded(part.sim.ledger)
+
+
+def test_loaded_key_must_not_expire_hours_late_if_the_clocks_are_right():
+    part = load_across_a_wrong_date()
+    part.sim.has_wrong_clocks = False
+    with pytest.raises(Violation, match="matches none of the puts"):
+        part._check_loaded(part.sim.ledger)
+
+
+@pytest.mark.parametrize("error_ms", [-2000, 2000])
+def test_loaded_key_must_not_get_another_ttl_after_a_wrong_date(monkeypatch, error_ms):
+    prepare_put = dump_clients.prepare_put
+    monkeypatch.setattr(dump_clients, "prepare_put", lambda batch, now_ms: prepare_put(batch, now_ms + error_ms))
+    part = load_across_a_wrong_date()
+    with pytest.raises(Violation, match="matches none of the puts"):
+        part._check_loaded(part.sim.ledger)

@@ -174,6 +174,11 @@ class SimCluster:
         """Whether nodes may evict keys, or refuse writes for lack of room."""
         return bool(self.settings.memory_limit_bytes)
 
+    @property
+    def has_steady_time(self) -> bool:
+        """Whether cluster time cannot have followed a wall clock that is wrong by hours."""
+        return not (self.has_wrong_clocks and self.counters["crashes of all nodes"])
+
     def is_in_history(self, key: Any) -> TypeGuard[str]:
         """Return whether `history` has the writes of a stored key, so that its reads belong there too."""
         return isinstance(key, str) and split(key)[0] not in self.separate_namespaces

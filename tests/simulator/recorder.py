@@ -49,7 +49,8 @@ class Recorder:
         for part in parts:
             self._sim.commit_checker.record_applied(part, self._sim.clock.now_ms)
             if self._sim.ledger is not None:
-                self._sim.ledger.record_applied(part, self._sim.clock.now_ms)
+                cluster_ms = process.core.state.clock.at(process.now_ms())
+                self._sim.ledger.record_applied(part, self._sim.clock.now_ms, cluster_ms)
             if part.client == SYSTEM:
                 self._record_removals(part)
         return parts

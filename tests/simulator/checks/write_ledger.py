@@ -31,6 +31,8 @@ class LedgerRow(NamedTuple):
     expires_ms: int
     seen_ms: float
     """When the first node applied it."""
+    cluster_ms: int
+    """The cluster time of that node at that moment, or 0 if it was unknown."""
 
 
 @dataclass
@@ -62,12 +64,12 @@ class WriteLedger:
         self._resets: defaultdict[int, list[tuple[int, float]]] = defaultdict(list)
         """Shard -> (lower bound of later versions, time) of each reset."""
 
-    def record_applied(self, part: WritesPart, now_ms: float) -> None:
+    def record_applied(self, part: WritesPart, now_ms: float, cluster_ms: int = 0) -> None:
         """Record the writes that a node has applied. Raise `Violation` if another node disagrees about a version."""
         expiries = part.expiries or [0] * len(part.keys)
         columns = (part.shards, part.versions, part.keys, part.values, expiries)
         for shard, version, key, value, expires_ms in zip(*columns, strict=True):
-            row = LedgerRow(key, value, expires_ms, now_ms)
+            row = LedgerRow(key, value, expires_ms, now_ms, cluster_ms)
             known = self.rows[shard].setdefault(version, row)
             if known[:3] != row[:3]:
                 raise Violation(

@@ -151,7 +151,7 @@ class HostPart(Part):
     @property
     def has_steady_time(self) -> bool:
         """Whether cluster time has never followed a wall clock that is wrong by hours."""
-        return not (self.sim.has_wrong_clocks and self.sim.counters["crashes of all nodes"])
+        return self.sim.has_steady_time
 
     def unique(self) -> str:
         """Return a new word. All words have the same length."""

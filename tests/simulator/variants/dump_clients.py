@@ -254,6 +254,8 @@ class LoadedPut(NamedTuple):
     """The expiry in the dump."""
     late_ms: float
     """How far the load's estimate of cluster time may have lagged."""
+    left_ms: float
+    """The time that the entry had left when the put began, if cluster time had not jumped since the load read it."""
 
 
 class SimulatedLoad(SimulatedCommand):
@@ -278,6 +280,7 @@ class SimulatedLoad(SimulatedCommand):
         self._ended = False
         self._requested_ms = sim.clock.now_ms
         self._replied_ms = 0.0
+        self._replied_cluster_ms = 0
         self._time: OffsetClock | None = None
         self.puts: list[LoadedPut] = []
         self.expired = self.kept = 0
@@ -289,6 +292,7 @@ class SimulatedLoad(SimulatedCommand):
             self._finish(False)
             return
         self._replied_ms = self.sim.clock.now_ms
+        self._replied_cluster_ms = cluster_ms
         self._time = OffsetClock(cluster_ms, lambda: int(self.client.now_ms()))
         batches = Batches(io.BytesIO(self.dump), self._contents, max_keys=self._most_keys)
         self._batches = iter(batches)
@@ -318,12 +322,13 @@ class SimulatedLoad(SimulatedCommand):
         expiries = dict(zip(batch.keys, batch.expiries, strict=True))
         slowest, fastest = sim.clock_rates
         late_ms = fastest * (self._replied_ms - self._requested_ms) + (fastest - slowest) * (now_ms - self._replied_ms)
+        steady_ms = self._replied_cluster_ms + now_ms - self._replied_ms
         operations = []
         for key, value, ttl_ms in zip(put.keys, put.values, put.ttls or [0] * len(put.keys), strict=True):
             operation = sim.history.begin(self.client.pid, "put", str(key), value, now_ms)
             operation.ttl_ms = ttl_ms
             operations.append(operation)
-            self.puts.append(LoadedPut(operation, expiries[key], late_ms))
+            self.puts.append(LoadedPut(operation, expiries[key], late_ms, expiries[key] - steady_ms))
 
         def on_reply() -> None:
             self._in_flight -= 1

@@ -8,7 +8,8 @@ paused too, and an interrupted load may be repeated. The run checks the followin
 - All snapshots of a dump are of the same moment (`tests.simulator.checks.dump_moment`).
 - An interrupted dump is recognised as incomplete.
 - A finished load has put all entries of its dump and nothing else, as ordinary writes in the history. These entries
-  expire when the dumped ones would have, or later by at most the duration of the put.
+  expire when the dumped ones would have, or later by at most the duration of the put. If cluster time jumps during a
+  load, because a wrong date has ended a full stop, they keep the time that they had left.
 - After all faults are healed, a dump and a load succeed, and the loaded entries equal the dumped ones.
 """
 
@@ -314,7 +315,12 @@ class DumpPart(Part):
             return put.expires_ms == row.expires_ms
         took_ms = self.sim.clock_rates[1] * (row.seen_ms - put.operation.start_ms)
         off_ms = CLOCK_SKEW_MS + put.late_ms
-        return put.expires_ms - off_ms <= row.expires_ms <= put.expires_ms + off_ms + took_ms
+        if put.expires_ms - off_ms <= row.expires_ms <= put.expires_ms + off_ms + took_ms:
+            return True
+        if self.sim.has_steady_time:
+            return False
+        # A load sends durations, and new keys get their full TTL also after a jump of cluster time (SAFETY 28).
+        return abs(row.expires_ms - row.cluster_ms - put.left_ms) <= off_ms
 
 
 def _is_loaded(key: str | bytes) -> bool:
