@@ -20,6 +20,8 @@ LAUNCHER: Final = "launcher"
 """The name under which the backup process of a launcher reports."""
 MANUAL: Final = "manual"
 """The name under which all backups without an interval are reported."""
+INCREMENT_SUFFIX: Final = ".zkv-increment"
+"""Ends the name of a backup that holds only the changes since the one before it."""
 TEXT_LIMIT: Final = 500
 """Number of characters that the manager keeps of each text in a report."""
 

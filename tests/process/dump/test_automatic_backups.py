@@ -26,8 +26,8 @@ from zkv import LocalCluster
 from zkv.core.backups import BackupSchedule
 from zkv.data.atomic_file import AtomicFile
 from zkv.data.backups.directory import LOCK_FILE, BackupDirectory
+from zkv.data.backups.file_names import name_of, schedule_id
 from zkv.data.backups.process import BackupProcess
-from zkv.data.backups.retention import name_of, schedule_id
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.clock import now_ms
 

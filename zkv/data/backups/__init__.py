@@ -1,7 +1,10 @@
 """Automatic backups: verified dumps in a directory, of which the old ones are removed.
 
-retention   the names of the files, and which of them may be removed (pure)
+file_names  the names of the files (pure)
+retention   which backups are protected, and which may be removed (pure)
 directory   adds a backup to a directory, and lists and removes backups
+points      lists the restore points of a directory, and writes one as an ordinary dump
+source      writes the contents of a backup from a running cluster
 naming      keeps the name of a schedule that moves to another host
 process     makes backups when they are due, and reports to the manager
 """

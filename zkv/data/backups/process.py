@@ -13,26 +13,22 @@ from __future__ import annotations
 import errno
 import logging
 import time
-import zlib
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
-from zkv.client import Client
 from zkv.core.backups import TEXT_LIMIT, BackupReport, BackupSchedule, GoodBackup
-from zkv.core.dates import TimeAndDate, is_notable
-from zkv.core.shardmap import ShardMap
+from zkv.core.dates import is_notable
 from zkv.core.text import one_line
 from zkv.data.backups.directory import BackupDirectory
+from zkv.data.backups.file_names import Backup, schedule_id
 from zkv.data.backups.naming import DefaultName
-from zkv.data.backups.retention import Backup, removable, schedule_id, scheduled
-from zkv.data.dumping.cluster import dump
-from zkv.data.format import BadDump, Sink
-from zkv.errors import AccessDenied, ManagerUnreachable, Unavailable, ZkvError
+from zkv.data.backups.retention import removable, scheduled
+from zkv.data.backups.source import ClusterSource
+from zkv.data.format import BadDump
+from zkv.errors import AccessDenied, ManagerUnreachable, ZkvError
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.clock import now_s
 from zkv.runtime.files.disk_watchdog import DiskWatchdog
-from zkv.runtime.system import wall_us
 from zkv.text.dates import describe_saved_offset
 from zkv.text.render import byte_count, counted
 
@@ -124,10 +120,11 @@ class BackupProcess:
         try:
             manager = self._find_manager()
             with AdminLink(manager, self._timeout_s) as link, self._directory.locked():
-                now = TimeAndDate(self._await_cluster(link), wall_us() // 1000)
+                source = ClusterSource(manager, link, self._timeout_s)
+                self._set_cluster(source.cluster)
                 started_s = now_s()
-                if not (only_if_due and self._postpone(now.cluster_ms, started_s)):
-                    self._add_backup(partial(self._dump, manager, link, now), started_s)
+                if not (only_if_due and self._postpone(source.now.cluster_ms, started_s)):
+                    self._add_backup(source, started_s)
                     self._remove_old_backups()
         except BlockingIOError:
             return False
@@ -141,16 +138,6 @@ class BackupProcess:
             advice = _ADVICE.get(error.errno or 0, "check the directory and its disk")
             self._fail(f"cannot write to {self._directory.path} ({error.strerror or error}): {advice}")
         return True
-
-    def _await_cluster(self, link: AdminLink) -> int:
-        """Wait until the cluster has formed and knows its time, and return that time. Raises ZkvError."""
-        deadline_s = now_s() + self._timeout_s
-        while (status := link.status())["health"] == "forming" or not (cluster_ms := link.cluster_ms()):
-            if now_s() >= deadline_s:
-                raise Unavailable("the cluster has not finished starting: see `zkv status`")
-            time.sleep(POLL_S)
-        self._set_cluster(int(status["cluster"], 16))
-        return cluster_ms
 
     def _set_cluster(self, cluster: int) -> None:
         """Record which cluster is at the manager's address. The backups of an earlier one do not count for it."""
@@ -186,22 +173,10 @@ class BackupProcess:
         self._succeed(GoodBackup(backup.name, summary.head.cluster_ms, summary.keys, summary.bytes))
         return True
 
-    def _dump(self, manager: str, link: AdminLink, now: TimeAndDate, sink: Sink) -> int:
-        """Write a dump of all namespaces, and return the cluster's lineage after it. Raises ZkvError."""
-        lost = link.status()["lost_shards"]
-        if lost:
-            raise Unavailable(f"a backup would lack {counted(lost, 'lost shard')}: see `zkv status`")
-        if is_notable(now.offset_s):
-            log.warning(describe_saved_offset(now.offset_s))
-        with Client(manager, timeout_s=self._timeout_s) as kv:
-            dump(kv, sink, cluster_ms=now.cluster_ms, date_ms=now.date_ms)
-        shard_map = link.map()
-        if shard_map.cluster != self._cluster:
-            raise Unavailable("another cluster has replaced the one that was being dumped")
-        return _lineage_of(shard_map, link.status().get("adopted_ms", 0))
-
-    def _add_backup(self, write: Callable[[Sink], int], started_s: float) -> None:
-        backup, summary = self._directory.add(write, self._id)
+    def _add_backup(self, source: ClusterSource, started_s: float) -> None:
+        if is_notable(source.now.offset_s):
+            log.warning(describe_saved_offset(source.now.offset_s))
+        backup, _, summary = self._directory.add(source.write, self._id)
         duration_s = round(now_s() - started_s, 3)
         self._checked = backup
         self._due_s = started_s + self._every_s
@@ -282,12 +257,3 @@ class BackupProcess:
             )
         foreign = sum(backup.cluster != self._cluster for backup in backups)
         self.report = self.report._replace(protected=len(spared), newest_protected=newest, foreign=foreign)
-
-
-def _lineage_of(shard_map: ShardMap, adopted_ms: int) -> int:
-    """Return a number that changes whenever a shard is reset or adopted.
-
-    The map records resets, but only the event log records an adoption. If a restarted manager no longer has that event,
-    one more backup is protected.
-    """
-    return zlib.crc32(str([shard.created_epoch for shard in shard_map.shards]).encode(), adopted_ms % 2**32)

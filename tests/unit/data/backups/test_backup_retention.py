@@ -4,8 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zkv.data.backups.directory import BackupDirectory
-from zkv.data.backups.retention import name_of, parse_name, removable, schedule_id, scheduled, to_protect
+from zkv.data.backups.directory import BackupDirectory, Written
+from zkv.data.backups.file_names import name_of, parse_name, schedule_id
+from zkv.data.backups.retention import removable, scheduled, to_protect
 from zkv.data.format import DumpWriter, Entries, Head
 
 HOURLY, DAILY = schedule_id(None, 3600), schedule_id(None, 86400)
@@ -74,11 +75,11 @@ def test_abandoned_attempts_of_a_dump_do_not_count_as_data(tmp_path):
             writer.entries(Entries(0, attempt, ["key"], bytes(8), ["x" * 1000], bytes(8)))
         writer.end(0, attempts, 0)
         writer.foot()
-        return 0
+        return Written(0, 1)
 
     directory = BackupDirectory(str(tmp_path))
-    _, inflated = directory.add(lambda sink: write(sink, 4), HOURLY)
-    _, plain = directory.add(lambda sink: write(sink, 1), HOURLY)
+    *_, inflated = directory.add(lambda sink: write(sink, 4), HOURLY)
+    *_, plain = directory.add(lambda sink: write(sink, 1), HOURLY)
     assert inflated.bytes > 3 * plain.bytes
     assert [(each.data_bytes, each.is_protected) for each in directory.backups()] == [(plain.bytes, False)] * 2
 
