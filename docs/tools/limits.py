@@ -34,7 +34,7 @@ from zkv.core import (
 )
 from zkv.core.client import read_cache, routing
 from zkv.core.manager import event_log
-from zkv.core.manager.admin import backup_reports, capacity
+from zkv.core.manager.admin import backup_reports, capacity, flush_limits
 from zkv.core.manager.membership import admission, foreign_nodes
 from zkv.core.manager.shards import planned_stops
 from zkv.core.node.caching import cache_leases
@@ -735,10 +735,22 @@ _CLUSTERS: Final = (
             Limit("namespaces with a quota or an eviction policy", count(quotas.MAX_POLICIES), _REFUSED),
             Limit("events in the event log", count(event_log.EVENTS_KEPT), "The oldest are dropped."),
             Limit(
-                "flushes and loads of one user in the event log",
+                "results of one user's commands in the event log",
                 f"{count(event_log.CLIENT_EVENTS_BURST)} at once, and then one in "
                 f"{milliseconds(event_log.CLIENT_EVENT_EVERY_MS)}",
                 "Further ones are not recorded.",
+            ),
+            *(
+                Limit(
+                    f"flushes {source} in the event log",
+                    f"{count(rate.burst)} at once, and then one in {milliseconds(rate.every_ms)}",
+                    "Further ones are not recorded.",
+                )
+                for source, rate in (
+                    ("of one prefix by one user", flush_limits.OF_SAME_KEYS),
+                    ("of one connection", flush_limits.OF_CONNECTION),
+                    ("of one user", flush_limits.OF_USER),
+                )
             ),
         ),
     ),

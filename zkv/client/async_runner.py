@@ -11,7 +11,20 @@ from typing import Any, Final
 
 from zkv.client.base_runner import BaseRunner, finished_call
 from zkv.client.namespaces import in_namespace
-from zkv.client.plans import Begin, Cancel, Detach, FetchMap, Invoke, Many, One, Pause, Procedure, Protected, WaitAny
+from zkv.client.plans import (
+    AnnounceFlush,
+    Begin,
+    Cancel,
+    Detach,
+    FetchMap,
+    Invoke,
+    Many,
+    One,
+    Pause,
+    Procedure,
+    Protected,
+    WaitAny,
+)
 from zkv.client.transactions.contention.parking import Park
 from zkv.client.transactions.contention.shared import shared_state_of
 from zkv.client.translate import call_of, outcome_of
@@ -156,6 +169,8 @@ class AsyncRunner(BaseRunner):
             return await self._wait_any(plan)
         if kind is Begin:
             return self._begin_wait(plan)
+        if kind is AnnounceFlush:
+            return self._get_connection().announce_flush(plan.namespace, plan.detail)
         if kind is Cancel:
             return self._cancel(plan)
         return await self._run_procedure(plan)

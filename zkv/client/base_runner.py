@@ -37,6 +37,10 @@ class BaseRunner(ClientBase):
         """Return the number of in-sync replicas that a write needs, or 0 if it is unknown. This sends nothing."""
         return max((host.core.state.min_in_sync for host in self._handle.connections[-1:]), default=0)
 
+    def _lacks_manager(self) -> bool:
+        """Return whether the client has started from a node, and no manager has answered since. This sends nothing."""
+        return any(host.core.liveness.lacks_welcome for host in self._handle.connections[-1:])
+
     def _shared_state(self) -> SharedState:
         return shared_state_of(self._get_connection())
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from tests.process.support import cluster_of_module
+from tests.process.support import cluster_of_module, eventually
 from tests.support.gateway import OK, RawClient, error_of, gateway_in_thread
 from zkv import UsageError
 from zkv.gateway import limits
@@ -47,6 +47,17 @@ def test_flushdb_empties_one_database_and_flushall_all(ask):
     assert error_of(ask("flushall", "later")) == "ERR syntax error"
     assert ask("flushall", "ASYNC") == OK
     assert ask.pipeline(sizes)[1::2] == [0, 0, 0]
+
+
+def test_flushes_leave_one_event_for_each_database_that_had_keys(ask, cluster, namespace):
+    def flushes():
+        events = [event for event in cluster.events(before) if event["kind"] == "flush"]
+        return sorted((event["namespace"], "FLUSHALL" in event["text"]) for event in events)
+
+    before = cluster.events()[-1]["number"]
+    ask.pipeline([("set", "a", 1), ("set", b"\xff", 1), ("flushdb",), ("select", 1), ("set", "b", 1), ("flushall",)])
+    eventually(lambda: len(flushes()) >= 2, "two events")
+    assert flushes() == [(namespace, False), (f"{namespace}.1", True)]
 
 
 def test_scan_selects_by_pattern_and_type(ask, kv):

@@ -11,7 +11,19 @@ from tests.simulator.patch import Patch
 from tests.simulator.processes import MANAGER_PID, ClientProcess
 from tests.simulator.transactions.namespace import InNamespace
 from zkv.client.namespaces import in_namespace
-from zkv.client.plans import Begin, Cancel, Detach, FetchMap, Many, One, Pause, Procedure, Protected, WaitAny
+from zkv.client.plans import (
+    AnnounceFlush,
+    Begin,
+    Cancel,
+    Detach,
+    FetchMap,
+    Many,
+    One,
+    Pause,
+    Procedure,
+    Protected,
+    WaitAny,
+)
 from zkv.client.transactions.contention.parking import Park
 from zkv.client.translate import call_of, outcome_of
 from zkv.core.client.calls import Call
@@ -122,6 +134,8 @@ class Interpreter:
                 0.0, Interpreter(self.client, step.steps, lambda: None, self._before_call).start
             )
             self._advance(lambda: True)
+        elif isinstance(step, AnnounceFlush):
+            self._advance(lambda: None)
         elif isinstance(step, Protected):
             self._procedures.append(step.steps)
             self._advance(lambda: None)

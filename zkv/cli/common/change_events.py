@@ -1,10 +1,8 @@
-"""Report a flush or a load to the manager, which adds it to the event log."""
+"""Report the result of a flush or a load to the manager, which adds it to the event log."""
 
 from __future__ import annotations
 
-import getpass
-import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
@@ -13,7 +11,7 @@ from zkv.core.key_names import shortened
 from zkv.core.text import one_line
 from zkv.data.tally import WriteTally
 from zkv.errors import ZkvError
-from zkv.runtime.randomness import SYSTEM_RANDOM
+from zkv.runtime.client.shared_connections import change_report
 
 TIMEOUT_S: Final = 5.0
 """Upper limit on the time for which the report delays the end of the command."""
@@ -22,37 +20,47 @@ PART_CHARS: Final = 200
 
 @contextmanager
 def leaving_event(
-    manager: str, timeout_s: float, tally: WriteTally, action: str, namespace: str | None, *parts: str
+    manager: str,
+    timeout_s: float,
+    tally: WriteTally,
+    action: str,
+    namespace: str | None,
+    *parts: str,
+    is_away: Callable[[], bool] = lambda: False,
 ) -> Iterator[None]:
     """Report the writes of the block when it ends. If it fails or is interrupted, report only if it may have written.
 
-    `namespace` is None for all namespaces, and `parts` describe the command. A failure to report is only a warning.
+    The event has the time at which the block began. `namespace` is None for all namespaces, and `parts` describe the
+    command. A failure to report is only a warning. If `is_away()` is true at the end, the manager is not awaited.
     """
-    detail = ", ".join(shortened(one_line(part), PART_CHARS) for part in parts if part)
+    fields = change_report(namespace, describe_change(parts))
+
+    def report() -> None:
+        from zkv.runtime.client.admin_link import AdminLink
+
+        if is_away():
+            _warn("the manager does not answer")
+            return
+        try:
+            with AdminLink(manager, timeout_s=min(timeout_s, TIMEOUT_S)) as link:
+                link.ask("record", action=action, keys=tally.counts.done, **fields)
+        except (ZkvError, OSError) as error:
+            _warn(str(error))
+
     try:
         yield
     except BaseException:
         if tally.counts.done or tally.counts.unknown:
-            detail += f"; stopped early, and may have changed {tally.counts.unknown} more"
-            _report(manager, timeout_s, action=action, namespace=namespace, keys=tally.counts.done, detail=detail)
+            fields["detail"] += f"; stopped early, and may have changed {tally.counts.unknown} more"
+            report()
         raise
-    _report(manager, timeout_s, action=action, namespace=namespace, keys=tally.counts.done, detail=detail)
+    report()
 
 
-def _report(manager: str, timeout_s: float, **fields: object) -> None:
-    from zkv.runtime.client.admin_link import AdminLink
-
-    try:
-        with AdminLink(manager, timeout_s=min(timeout_s, TIMEOUT_S)) as link:
-            link.ask("record", request=SYSTEM_RANDOM.getrandbits(53), account=_account(), **fields)
-    except (ZkvError, OSError) as error:
-        echo(f"Warning: this command may be missing from `zkv admin events`: {error}", err=True)
+def describe_change(parts: Iterable[str]) -> str:
+    """Join the parts that describe a command, for its event."""
+    return ", ".join(shortened(one_line(part), PART_CHARS) for part in parts if part)
 
 
-def _account() -> str:
-    """Return the local account and the name of this machine."""
-    try:
-        name = getpass.getuser()
-    except (KeyError, OSError):  # the user id has no name, as in many containers
-        name = "unknown"
-    return one_line(f"{name}@{socket.gethostname()}")
+def _warn(reason: str) -> None:
+    echo(f"Warning: this command may be missing from `zkv admin events`: {reason}", err=True)

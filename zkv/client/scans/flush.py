@@ -4,6 +4,9 @@ A flush is a scan that deletes every key that it lists, without a condition.
 
 Invariant: if a flush returns, each key with its prefix was missing at some moment during the call. A scan lists every
 key that exists throughout it, also if nodes fail or shards move. The nodes keep no other state for a flush.
+
+Every flush announces itself to the manager's event log before its first delete, so that an operator can restore the
+moment before it. A flush that finds no key leaves no event.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from typing import Any, Final, TypeVar
 from zkv.client.arguments import checked_prefix
 from zkv.client.current_map import only_in
 from zkv.client.namespaces import stored_key
-from zkv.client.plans import ClientIdentity, Many, Procedure, Step, operation
+from zkv.client.plans import AnnounceFlush, ClientIdentity, Many, Procedure, Step, operation
 from zkv.client.results import Key, StoredKey
 from zkv.client.scans.scan import ALL_PREFIXES, Scan
 from zkv.client.scans.scan_pages import ShardPage
@@ -23,12 +26,15 @@ from zkv.client.translate import call_error
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.durations import Duration
+from zkv.core.key_names import name_of, shortened
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError
 
 BUSY_NODE_KEYS: Final = 1024
 """A node that has more keys to list, but lists no more than this at a time, is probably yielding to other requests."""
+PREFIX_CHARS: Final = 200
+"""A longer prefix is abbreviated in the event log."""
 
 T = TypeVar("T")
 
@@ -62,7 +68,7 @@ class FlushOperations:
         meanwhile. A write during the flush may be deleted or kept.
 
         Locks, queues and cached results are stored in keys that begin with `zkv:`. An empty prefix deletes these too,
-        which frees any lock that is held.
+        which frees any lock that is held. The cluster's event log shows when a flush has begun.
 
         >>> puts = kv.mput({"fruit:apple": 1, "fruit:pear": 2, "tool:saw": 3})
         >>> kv.flush("fruit:", progress=print), kv.keys()
@@ -79,10 +85,25 @@ class FlushOperations:
     @operation
     def _flush_all(self) -> Generator[Step, Any, int]:
         """Delete the keys of all types in all namespaces of the cluster. For administrative tools."""
+        announcement = Announcement("all keys of all namespaces")
         deleted = 0
         for prefix in ALL_PREFIXES:
-            deleted += yield from Flush(prefix, stored=True).run(self)
+            deleted += yield from Flush(prefix, stored=True, announcement=announcement).run(self)
         return deleted
+
+
+class Announcement:
+    """The event of a flush. The flushes of several prefixes can share one."""
+
+    def __init__(self, detail: str) -> None:
+        self._detail = detail
+        self._is_sent = False
+
+    def send_once(self, namespace: str | None) -> Procedure[None]:
+        """Announce the flush, unless that has been done. `namespace` is as in `AnnounceFlush`."""
+        if not self._is_sent:
+            self._is_sent = True
+            yield AnnounceFlush(namespace, self._detail)
 
 
 class Flush(Scan):
@@ -95,10 +116,12 @@ class Flush(Scan):
         *,
         stored: bool = False,
         selects: Callable[[StoredKey], bool] | None = None,
+        announcement: Announcement | None = None,
     ) -> None:
         super().__init__(wire.SCAN_KEYS, prefix, timeout_s, stored=stored)
         self._is_in_any_order = True
         self._selects = selects
+        self._announcement = announcement or Announcement(_describe(prefix))
         self.has_sent_deletes = False
         """False as long as the flush has only listed keys, so that a failure has certainly changed nothing."""
 
@@ -130,6 +153,8 @@ class Flush(Scan):
             if found:
                 by_node.setdefault(page.server, []).extend(found)
         batches = list(by_node.values())
+        if batches:
+            yield from self._announcement.send_once(None if self.stored else client.namespace or "")
         are_busy = not self.done and all(len(batch) <= BUSY_NODE_KEYS for batch in batches)
         if are_busy or not batches:
             return batches
@@ -144,3 +169,8 @@ class Flush(Scan):
         """Return the plan that deletes a batch. A key that is already missing gets the status UNMET."""
         self.has_sent_deletes = True
         return only_in(self._cluster, Many(operations.DELETE, batch, finish, timeout_s=self.timeout_s, stored=True))
+
+
+def _describe(prefix: StoredKey) -> str:
+    """Return the words for a prefix in the event log."""
+    return f"prefix {shortened(repr(name_of(prefix).key), PREFIX_CHARS)}"

@@ -22,7 +22,7 @@ fast_batches        does the same for a call with a few operations
 gathering           runs the single operations of many coroutines as one call
 waits/              the waits that share one long poll to each node
 read_cache          the results of cached reads, and their leases
-liveness            pings the manager and silent nodes
+liveness            pings the manager and silent nodes, and announces flushes to the manager
 pending_peers       tracks the peers that owe a reply, and the probes of their ports
 unanswered          fails operations that will get no result
 failure_outcome     describes such a failure, and decides whether its outcome is unknown

@@ -3,11 +3,14 @@
 A node that owes a reply is pinged with HELLO, and reported to the manager if it stays silent (SAFETY 32). Nodes can
 serve without the manager, so if the manager is gone, calls fail only when the nodes are gone too. While the manager
 leaves a request for the map unanswered, the nodes are asked for it in turn (SAFETY 75).
+
+The announcement of a flush also depends on whether the manager is there. No call waits for it: it is kept until the
+manager confirms it, and is sent again whenever a manager welcomes the client.
 """
 
 from __future__ import annotations
 
-from typing import Final, TypeGuard
+from typing import Any, Final, TypeGuard
 
 from zkv import __version__
 from zkv.core.client.links import Link
@@ -15,7 +18,7 @@ from zkv.core.client.pending_peers import REPLACED, PendingPeers
 from zkv.core.client.state import ClientState
 from zkv.core.mapsync.follower import Follower
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
-from zkv.core.protocol.messages import Accuse, ClientHello, Hello, MapPull, encode
+from zkv.core.protocol.messages import ANNOUNCE_FLUSH, Accuse, Admin, ClientHello, Hello, MapPull, encode
 from zkv.core.shardmap import UP
 
 MANAGER_SILENCE_MS: Final = 1000.0
@@ -34,6 +37,8 @@ MANAGER_MAX_MS: Final = 1000.0
 """Maximum interval between pings to the manager; `MANAGER_MS` is the minimum."""
 SAMPLED_NODES: Final = 16
 """Number of nodes to check if the manager is gone. If none of them is running, the cluster is considered gone."""
+UNCONFIRMED_FLUSHES: Final = 32
+"""While the manager has not confirmed this many announcements, further flushes are not announced."""
 
 
 class Liveness:
@@ -63,6 +68,8 @@ class Liveness:
         self._searched_ms = float("-inf")
         """When `cluster_gone_reason` last pinged its sample of nodes."""
         self._reported_ms = float("-inf")
+        self._flushes: dict[int, Admin] = {}
+        """The announcements that the manager has not confirmed, by their request numbers."""
 
     # --- the manager -----------------------------------------------------------------------------------------------
 
@@ -127,6 +134,29 @@ class Liveness:
             self._contact_ms = min(now_ms - self._first_hello_ms, CONTACT_MAX_MS)
         self.welcomed_ms = now_ms
         self.lacks_welcome = False
+
+    def announce_flush(self, fields: dict[str, Any]) -> None:
+        """Tell the manager that a flush begins, or else greet it, so that `repeat_announcements` can do so."""
+        if len(self._flushes) >= UNCONFIRMED_FLUSHES:
+            self.ping_manager()
+            return
+        announcement = Admin(ANNOUNCE_FLUSH, fields)
+        self._flushes[fields["request"]] = announcement
+        if self.lacks_welcome or self.state.cluster_version < 8:  # the version may have risen since the last WELCOME
+            self.ping_manager()
+        else:
+            self.state.send(MANAGER, announcement)
+
+    def repeat_announcements(self) -> None:
+        """Send the unconfirmed announcements to a manager that has just welcomed the client, if it knows the verb."""
+        if self.state.cluster_version < 8:
+            self._flushes.clear()
+        for announcement in self._flushes.values():
+            self.state.send(MANAGER, announcement)
+
+    def on_flush_confirmed(self, request: int) -> None:
+        """Record the manager's reply to an announcement."""
+        self._flushes.pop(request, None)
 
     def is_manager_silent(self) -> bool:
         """Return whether the manager has owed a reply for so long that an error should say so."""

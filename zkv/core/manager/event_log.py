@@ -7,7 +7,8 @@ harm.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Any, Final
 
 from zkv.core.manager.effects import OperatorEvent
@@ -51,7 +52,7 @@ KINDS: Final = frozenset(
         "backup_failed",
         "protocol",  # a peer with another protocol version, or a member whose release is too old, was refused
         "disk",
-        "flush",  # reported by the command, as is "load"
+        "flush",  # reported by the writer, as is "load"
         "load",
         "stall",  # a wait has made no progress for too long (`zkv.core.stalls`)
         "resumed",  # a stall has ended
@@ -95,11 +96,15 @@ class EventLog:
         self._pending: list[OperatorEvent] = []
 
     def add(self, kind: str, text: str, **data: Any) -> None:
-        """Append an event."""
+        """Append an event that happens now."""
+        self.add_at(self.wall_ms, kind, text, **data)
+
+    def add_at(self, time_ms: int, kind: str, text: str, /, **data: Any) -> None:
+        """Append an event that has happened at a Unix time, which may be before that of earlier events."""
         assert kind in KINDS, kind
         self.last += 1
-        event = OperatorEvent(kind, text, data, self.last, self.wall_ms)
-        self.last_ms[kind] = self.wall_ms
+        event = OperatorEvent(kind, text, data, self.last, time_ms)
+        self.last_ms[kind] = time_ms
         self._kept.append(event)
         self._pending.append(event)
 
@@ -108,6 +113,10 @@ class EventLog:
         pending = self._pending
         self._pending = []
         return pending
+
+    def newest(self, count: int) -> Iterator[OperatorEvent]:
+        """Iterate over the last `count` events, newest first."""
+        return islice(reversed(self._kept), count)
 
     def of_kinds(self, kinds: Container[str]) -> list[OperatorEvent]:
         """Return the events of some kinds, oldest first."""

@@ -35,6 +35,7 @@ from zkv.core.protocol.access import (
 )
 from zkv.core.protocol.addresses import ClientRoute
 from zkv.core.protocol.messages import (
+    ANNOUNCE_FLUSH,
     Accuse,
     Active,
     ActiveAck,
@@ -144,7 +145,7 @@ class FrameHandler:
 
     def _receive_from_client(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> None:
         """Serve a peer that has only a client's CURVE key, ignoring its map version and its reports (SAFETY 38)."""
-        is_report = header.kind == wire.ADMIN and read(Admin, frame).verb in (RECORD, REPORT_GATEWAY)
+        is_report = header.kind == wire.ADMIN and read(Admin, frame).verb in (ANNOUNCE_FLUSH, RECORD, REPORT_GATEWAY)
         allowed_kinds = (wire.ADMIN,) if is_report else CLIENT_TO_MANAGER
         check_client(header, allowed_kinds, state.roster.members)
         if header.cluster not in (0, state.map.cluster):

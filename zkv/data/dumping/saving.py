@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, NamedTuple, TypeVar
 
 from zkv.client.plans import Many
+from zkv.client.scans.flush import Announcement
 from zkv.client.translate import error_of, rejection_of
 from zkv.core import operations
 from zkv.core.client.calls import Call
@@ -126,7 +127,14 @@ def _as_entries(members: Members) -> Entries:
     return Entries(shard, attempt, keys, zeros, values, zeros)
 
 
-def delete_saved(kv: Client, prefixes: Prefixes, file: str, tally: WriteTally, show: Callable[[int], object]) -> int:
+def delete_saved(
+    kv: Client,
+    prefixes: Prefixes,
+    file: str,
+    announcement: Announcement,
+    tally: WriteTally,
+    show: Callable[[int], object],
+) -> int:
     """Verify a file that `save` has written, and delete its keys unless they have changed. Return how many it has.
 
     `show` receives the number of keys deleted so far. Raises ZkvError or OSError.
@@ -140,6 +148,7 @@ def delete_saved(kv: Client, prefixes: Prefixes, file: str, tally: WriteTally, s
                 rows = zip(block.keys, wire.unpack_u64(block.versions), strict=True)
                 versions.update(row for row in rows if prefixes.selects(row[0]))  # in case the file was replaced
             if versions and (len(versions) >= BATCH_KEYS or not isinstance(block, Entries | Members)):
+                kv._run(announcement.send_once(prefixes.namespace or ""))
                 delete_counted(kv, versions, _delete_if_unchanged, tally)
                 versions = {}
                 show(tally.counts.done)

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv import AsyncClient, AsyncTransaction
 from zkv.client import for_gateway
-from zkv.client.for_gateway import Flush, Scan
+from zkv.client.for_gateway import Announcement, Flush, Scan
 from zkv.core.protocol.wire import SCAN_COUNT, SCAN_KEYS
 from zkv.errors import AccessDenied, ZkvError
 from zkv.gateway import limits
@@ -132,7 +132,7 @@ async def _count_binary_keys(kv: AsyncClient) -> int:
     return total
 
 
-async def _flush(databases: Sequence[AsyncClient]) -> Reply:
+async def _flush(name: str, databases: Sequence[AsyncClient]) -> Reply:
     """Delete the visible keys of the databases, and go over a large database a second time.
 
     The GET and the SET with which a program renews a session both wait behind large batches of deletes, so the delete
@@ -140,18 +140,20 @@ async def _flush(databases: Sequence[AsyncClient]) -> Reply:
     """
     flushes: list[Flush] = []
 
-    async def delete_keys(kv: AsyncClient) -> int:
+    async def delete_keys(kv: AsyncClient, announcement: Announcement) -> int:
         deleted = 0
-        for flush in (Flush(""), Flush(b"", selects=_is_visible)):
+        for prefix, selects in ("", None), (b"", _is_visible):
+            flush = Flush(prefix, selects=selects, announcement=announcement)
             flushes.append(flush)
             deleted += await for_gateway.run_procedure(kv, flush.run(kv))
         return deleted
 
     try:
         for kv in databases:
-            deleted = await delete_keys(kv)
+            announcement = Announcement(f"{name} through a gateway")
+            deleted = await delete_keys(kv, announcement)
             if deleted > _BRIEF_FLUSH_KEYS:
-                await delete_keys(kv)
+                await delete_keys(kv, announcement)
     except ZkvError as error:
         if not any(flush.has_sent_deletes for flush in flushes):
             raise  # nothing has changed, so a held flush can be run again
@@ -238,7 +240,7 @@ def randomkey(session: Session) -> Plan:
 @command("flushdb", "write", "noscript", "all_keys", keys=NO_KEYS)
 def flushdb(session: Session, *words: bytes) -> Plan:
     _check_flush_mode(words)
-    return Action(lambda: _flush([session.database.client]))
+    return Action(lambda: _flush("FLUSHDB", [session.database.client]))
 
 
 @command("flushall", "write", "noscript", "all_keys", keys=NO_KEYS)
@@ -249,7 +251,7 @@ def flushall(session: Session, *words: bytes) -> Plan:
         assert session.account is not None
         databases = [session.account.database(number).client for number in range(limits.DATABASES)]
         sizes = await asyncio.gather(*map(_size, databases))  # fails before any deletion if one may not be read
-        return await _flush([kv for kv, size in zip(databases, sizes, strict=True) if size])
+        return await _flush("FLUSHALL", [kv for kv, size in zip(databases, sizes, strict=True) if size])
 
     return Action(run)
 

@@ -263,6 +263,10 @@ class AsyncConnection(BaseConnection):
             self._scheduled = True
             self._loop.call_soon(self._on_ready)
 
+    def announce_flush(self, namespace: str | None, detail: str) -> None:
+        super().announce_flush(namespace, detail)
+        self._schedule()  # a delete that took the fast path would cause no step
+
     def request_step(self) -> None:
         """Schedule a step. Thread-safe."""
         self._loop.call_soon_threadsafe(self._schedule)

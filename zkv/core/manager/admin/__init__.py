@@ -6,6 +6,7 @@
 - `user_commands`: those that read and change the table of users.
 - `namespace_commands`: those that change the policies of namespaces.
 - `bulk_changes`: the events that a flush and a load leave.
+- `flush_limits`: how many flushes enter the event log.
 - `backup_commands`: those with which backup processes report.
 - `backup_reports`: the state of automatic backups.
 - `gateway_reports`: the gateways that are running.

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from zkv.core.epochs import RAISED_EPOCH_LIMIT
 from zkv.core.manager.admin.backup_commands import BACKUP_VERBS
-from zkv.core.manager.admin.bulk_changes import RECORD, record
+from zkv.core.manager.admin.bulk_changes import RECORD, announce_flush, record
 from zkv.core.manager.admin.capacity import DRAIN_MAX_USAGE, find_shortage
 from zkv.core.manager.admin.full_nodes import ONE_SHARD, explain_full_nodes
 from zkv.core.manager.admin.gateway_reports import REPORT_GATEWAY
@@ -29,7 +29,7 @@ from zkv.core.manager.shards.reconfigure import shards_below
 from zkv.core.manager.shards.scheduler import candidates
 from zkv.core.placement.rearrange import ImbalanceBound
 from zkv.core.protocol import wire
-from zkv.core.protocol.messages import MAX_COUNT, Admin, AdminReply, Load
+from zkv.core.protocol.messages import ANNOUNCE_FLUSH, MAX_COUNT, Admin, AdminReply, Load
 from zkv.core.protocol.wire import Malformed
 from zkv.core.shardmap import DEAD, UP, Member, is_large
 
@@ -41,6 +41,8 @@ def execute(state: ClusterState, command: Admin, route: bytes = b"") -> AdminRep
     """Execute a command that came by `route`, and return the reply. Raises `Malformed` for an invalid argument."""
     if command.verb == RECORD:
         return _reply(lambda: record(state, route, command.arguments))
+    if command.verb == ANNOUNCE_FLUSH:
+        return _reply(lambda: announce_flush(state, route, command.arguments))
     if command.verb == REPORT_GATEWAY:
         shares = {"has_several_users": state.users.table.has_several}  # a gateway cannot read the users
         return _reply(lambda: state.admin.gateways.record(route, command.arguments, state.now_ms) | shares)

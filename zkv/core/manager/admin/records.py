@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from zkv.core.manager.admin.backup_reports import BackupReports
+from zkv.core.manager.admin.flush_limits import FlushLimits
 from zkv.core.manager.admin.gateway_reports import GatewayReports
 from zkv.core.manager.admin.preview import PlanPreview
 from zkv.core.manager.effects import StoredBackup
@@ -20,4 +21,5 @@ class AdminRecords:
         self.gateways = GatewayReports()
         self.preview = PlanPreview()
         self.client_events = TokenBuckets(CLIENT_EVENTS_BURST, CLIENT_EVENT_EVERY_MS)
-        """For each user, how many more events it may add."""
+        """For each user, how many more events it may add with `record`."""
+        self.flushes = FlushLimits()

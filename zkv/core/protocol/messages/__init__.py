@@ -13,11 +13,11 @@ The shard map has its own encoding (`ShardMap.to_wire`, `Delta.to_wire`), becaus
 Import from this package, which has the names of all its modules:
 
 - `encoding`: the codec of each record, and the types of fields that several messages share.
-- `clients`: handshakes, requests, replies, refusals and fragments.
+- `clients`: handshakes, requests, replies, refusals, fragments and ADMIN.
 - `membership`: finding the manager, joining, fetching the shard map, and what causes changes of it.
 - `reports`: a node's regular reports of its load and its condition.
 - `tenants`: users, policies and quotas.
-- `admin`: operators' commands, and the status.
+- `admin`: the status, and the versions of standby managers.
 - `batches`: the replication stream.
 - `peers`: leases, takeovers and the other messages between nodes.
 """

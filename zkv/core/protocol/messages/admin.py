@@ -1,16 +1,15 @@
 """The messages of operators' tools.
 
-ADMIN carries an operator's command, and may be repeated. *arguments* and *result* are maps, but *result* is an
-error text if *ok* is false. After the result `{planning: true}`, send the command again. The manager's STATUS is
-the object that `zkv status --json` prints, and a node's has its counters and latency histograms.
+The manager's STATUS is the object that `zkv status --json` prints, and a node's has its counters and latency
+histograms. ADMIN is among the messages of `clients`, because they send it too.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from zkv.core.protocol import wire
-from zkv.core.protocol.codegen import Flag, Number, Table, Text, as_nil, as_single_field
+from zkv.core.protocol.codegen import Number, Table, as_nil, as_single_field
 from zkv.core.protocol.messages.encoding import ShortText, body_of
 
 
@@ -24,22 +23,6 @@ class Version(NamedTuple):
     """The version of zkv that a standby manager runs."""
 
     version: ShortText
-
-
-@body_of(wire.ADMIN)
-class Admin(NamedTuple):
-    """An operator's request."""
-
-    verb: Text
-    arguments: Table
-
-
-@body_of(wire.ADMIN_REPLY)
-class AdminReply(NamedTuple):
-    """The result of an ADMIN request, or the reason why it failed."""
-
-    ok: Flag
-    result: Any
 
 
 REPORTED_KEYS: Final = 30

@@ -1,13 +1,14 @@
-"""The messages that a client needs: handshakes, requests, replies, refusals and fragments."""
+"""The messages that a client needs: handshakes, requests, replies, refusals, fragments and reports to the manager."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
 from zkv.core.protocol import wire
 from zkv.core.protocol.codegen import (
     FieldCodec,
+    Flag,
     Items,
     Keys,
     Number,
@@ -214,3 +215,26 @@ class WatchEvents(NamedTuple):
     keys: Sequence[str | bytes]
     values: Sequence[Any]
     expiries: bytes
+
+
+ANNOUNCE_FLUSH: Final = "announce-flush"
+"""The verb with which a client tells the manager that a flush begins, from cluster version 8 on."""
+
+
+@body_of(wire.ADMIN)
+class Admin(NamedTuple):
+    """An operator's command or a client's report. It may be repeated."""
+
+    verb: Text
+    arguments: Table
+
+
+@body_of(wire.ADMIN_REPLY)
+class AdminReply(NamedTuple):
+    """The result of an ADMIN request, or the reason why it failed.
+
+    *result* is a map, or an error text if *ok* is false. After the result `{planning: true}`, send the command again.
+    """
+
+    ok: Flag
+    result: Any

@@ -5,11 +5,12 @@ import pytest
 from tests.unit.core.manager.harness import ManagerHarness
 from zkv import __version__
 from zkv.core.manager.admin.bulk_changes import DETAIL_CHARS
+from zkv.core.manager.admin.flush_limits import OF_CONNECTION, OF_SAME_KEYS, OF_USER
 from zkv.core.manager.effects import Send
 from zkv.core.manager.event_log import CLIENT_EVENTS_BURST
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import UNIDENTIFIED, ClientRoute, ReaderRoute, UserRoute
-from zkv.core.protocol.messages import AdminReply, read
+from zkv.core.protocol.messages import ANNOUNCE_FLUSH, AdminReply, read
 from zkv.monitor.summaries import Summarizer
 from zkv.monitor.web.charts import timeline
 
@@ -80,3 +81,41 @@ def test_one_client_cannot_fill_the_log(harness):
     accepted = [is_accepted(harness, CLERK, request=number) for number in range(CLIENT_EVENTS_BURST + 5)]
     assert sum(accepted) == len(harness.events_of("flush")) == CLIENT_EVENTS_BURST
     assert is_accepted(harness, ClientRoute(b"F"))
+
+
+def announce(harness, route, **changes):
+    """Announce a flush, and return whether it has left an event."""
+    last = harness.manager.log.last
+    assert is_accepted(harness, route, ANNOUNCE_FLUSH, **changes)
+    return harness.manager.log.last > last
+
+
+def test_rule_38_announcement_is_recorded_once_and_only_for_keys_that_the_sender_may_write(harness):
+    assert not announce(harness, ReaderRoute(b"F"))
+    assert not announce(harness, CLERK, namespace="catalog")
+    assert [announce(harness, CLERK, user="someone else") for _ in range(2)] == [True, False]
+    (event,) = harness.events_of("flush")
+    assert (event.data["user"], event.data["namespace"], event.data["keys"]) == ("clerk", "shop", None)
+
+
+@pytest.mark.parametrize("verb", ["record", ANNOUNCE_FLUSH])
+@pytest.mark.parametrize(("offset_ms", "expected_ms"), [(-150, -150), (60_000, 0)])
+def test_event_has_the_earlier_of_the_two_dates(harness, verb, offset_ms, expected_ms):
+    started_ms = harness.manager.log.wall_ms + offset_ms
+    assert is_accepted(harness, CLERK, verb, started_ms=started_ms)
+    (event,) = harness.events_of("flush")
+    assert event.time_ms == (started_ms if expected_ms else harness.manager.log.wall_ms)
+
+
+def test_loops_of_flushes_are_limited_and_hide_no_other_flushes(harness):
+    numbers = iter(range(10_000))
+
+    def recorded(route, times, detail="prefix {}"):
+        requests = [next(numbers) for _ in range(times)]
+        return sum(announce(harness, route, request=each, detail=detail.format(each)) for each in requests)
+
+    assert recorded(CLERK, 200, "the same prefix") == OF_SAME_KEYS.burst
+    assert recorded(CLERK, 200) == OF_CONNECTION.burst - OF_SAME_KEYS.burst
+    others = [UserRoute.of(10, "clerk", bytes([number])) for number in range(10)]
+    assert sum(recorded(route, 20) for route in others) == OF_USER.burst - OF_CONNECTION.burst
+    assert recorded(ClientRoute(b"F"), 1, "the same prefix") == 1
