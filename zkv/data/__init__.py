@@ -11,7 +11,7 @@ dump_source/  a dump as the source of a load
 importing/    records in a foreign format as the source of a load
 csv/          reads records from tables
 json/         reads and writes records as JSON
-redis/        reads records from Redis
+redis/        reads records from Redis, and writes them to it
 exporting     reads the records of an export from a snapshot
 backups/      automatic backups
 resharding/   copies a whole cluster into one with another number of shards

@@ -30,15 +30,16 @@ if TYPE_CHECKING:
     from zkv.client import Client
 
 
-def snapshot_records(kv: Client, prefix: Key, now: TimeAndDate) -> Iterator[Record]:
+def snapshot_records(kv: Client, prefix: Key, now: TimeAndDate, *, one_namespace: bool = False) -> Iterator[Record]:
     """Yield the keys that start with `prefix` in the client's namespace. Raises ZkvError or OSError.
 
     A str prefix selects str and bytes keys, and the tuple keys whose partition starts with it. If there is neither a
-    prefix nor a namespace, yield the keys of all namespaces, unless the client is a user's.
+    prefix nor a namespace, yield the keys of all namespaces, unless `one_namespace` is set or the client is a
+    user's.
 
     The cluster is read to its end before the first record is yielded. Delays and expiries count from `now`.
     """
-    is_everything = prefix in ("", b"") and kv.namespace is None and not kv._is_user()
+    is_everything = prefix in ("", b"") and kv.namespace is None and not one_namespace and not kv._is_user()
     now_ms = now.cluster_ms or now.date_ms
 
     def record_of(stored: StoredKey, value: Wire, expires_ms: int) -> Record:

@@ -68,39 +68,51 @@ class RedisServer:
 @contextmanager
 def connect(url: str, timeout_s: float) -> Iterator[RedisServer]:
     """Yield the server at a URL. The errors of redis-py, also within the block, are raised as ZkvError."""
+    with open_client(url, timeout_s, "read from") as (client, is_cluster), ExitStack() as stack:
+        from redis import RedisCluster
+
+        has_field_ttls = _has_field_ttls(client)
+        others = {} if is_cluster else _other_databases(client)
+        reader = stack.enter_context(RedisCluster.from_url(url, **_options(timeout_s))) if is_cluster else client
+        # redis-py would return the fields of an entry as a dict, although their names can repeat.
+        for server in [reader.get_redis_connection(node) for node in reader.get_nodes()] if is_cluster else [reader]:
+            server.set_response_callback("XRANGE", lambda reply, **_: reply)
+        yield RedisServer(reader, has_field_ttls=has_field_ttls, other_databases=others)
+
+
+@contextmanager
+def open_client(url: str, timeout_s: float, action: str) -> Iterator[tuple[Any, bool]]:
+    """Yield a client of redis-py for one server, and whether that belongs to a cluster.
+
+    The errors of redis-py, also within the block, are raised as ZkvError. `action` is "read from" or "write to".
+    """
     name = without_credentials(url)
     try:
         import redis
     except ImportError:
-        raise UsageError("importing from Redis needs redis-py: pip install 'zkv[redis]'") from None
-    options = {
-        "socket_timeout": timeout_s,
-        "socket_connect_timeout": timeout_s,
-        "password": os.environ.get("REDISCLI_AUTH"),  # the URL's password takes precedence
-        "protocol": 2,  # supported by all versions of Redis
-    }
+        raise UsageError(f"to {action} Redis, zkv needs redis-py: pip install 'zkv[redis]'") from None
     try:
         with ExitStack() as stack:
             try:
-                client = stack.enter_context(redis.Redis.from_url(url, **options))
+                client = stack.enter_context(redis.Redis.from_url(url, **_options(timeout_s)))
                 is_cluster = _is_cluster(client)
             except (TypeError, ValueError):
                 raise UsageError(f"the URL of {name} has an invalid option: see redis.from_url") from None
             if client.get_encoder().decode_responses:
                 raise UsageError("decode_responses in the URL would prevent copying binary data: remove it")
-            has_field_ttls = _has_field_ttls(client)
-            others = {} if is_cluster else _other_databases(client)
-            if is_cluster:
-                client = stack.enter_context(redis.RedisCluster.from_url(url, **options))
-            # redis-py would return the fields of an entry as a dict, although their names can repeat.
-            for server in (
-                [client.get_redis_connection(node) for node in client.get_nodes()] if is_cluster else [client]
-            ):
-                server.set_response_callback("XRANGE", lambda reply, **_: reply)
-            yield RedisServer(client, has_field_ttls=has_field_ttls, other_databases=others)
+            yield client, is_cluster
     except (redis.RedisError, redis.exceptions.RedisClusterException) as error:
         advice = next(advice for pattern, advice in _ADVICE.items() if re.search(pattern, str(error)))
-        raise ZkvError(f"cannot read from {name} ({str(error).rstrip('.')}): {advice}") from None
+        raise ZkvError(f"cannot {action} {name} ({str(error).rstrip('.')}): {advice}") from None
+
+
+def _options(timeout_s: float) -> dict[str, Any]:
+    return {
+        "socket_timeout": timeout_s,
+        "socket_connect_timeout": timeout_s,
+        "password": os.environ.get("REDISCLI_AUTH"),  # the URL's password takes precedence
+        "protocol": 2,  # supported by all versions of Redis
+    }
 
 
 def _is_cluster(client: Any) -> bool:

@@ -5,20 +5,19 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from math import isinf
 from typing import Any, Final
 
 from zkv.core.columns import types_in
-from zkv.core.protocol.spellings import decimal_text
 from zkv.gateway.failures import NOT_FLOAT, NOT_INTEGER, unreadable, wrong_arity
 from zkv.gateway.resp.replies import CommandError
+from zkv.values.for_redis import bytes_or_nil
 
 Name = str | bytes
 """A key, field or member."""
 INT_MIN: Final = -(2**63)
 INT_MAX: Final = 2**63 - 1
-_TEXT_BITS: Final = 14_000
-"""Python refuses to turn a much longer int into decimal text."""
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _FLOAT: Final = re.compile(rb"[+-]?(?:(?P<digits>[0-9]++\.?[0-9]*+|\.[0-9]+)(?:e[+-]?[0-9]+)?|inf(?:inity)?)", re.I)
 
@@ -36,18 +35,8 @@ def all_stored(arguments: Iterable[bytes]) -> list[Name]:
     return list(map(stored, arguments))
 
 
-def bulk(value: Any) -> bytes | None:
-    """Return a stored value as bytes, or None if it is missing. Raises WRONGTYPE unless it is text or a number."""
-    kind = type(value)
-    if kind is str:
-        return bytes(value, "utf-8", "surrogatepass")
-    if kind is bytes or value is None:
-        return value  # type: ignore[no-any-return]
-    if kind is int and value.bit_length() <= _TEXT_BITS:
-        return b"%d" % value
-    if kind is float:
-        return decimal_text(value)
-    raise unreadable(value)
+bulk: Final = partial(bytes_or_nil, unreadable)
+"""Return a stored value as bytes, or None if it is missing. Raises WRONGTYPE unless it is text or a number."""
 
 
 def bulks(values: Iterable[Any]) -> list[bytes | None]:

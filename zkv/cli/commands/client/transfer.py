@@ -1,7 +1,8 @@
-"""`zkv export` and `zkv import`. `import_steps` and the formats in `zkv.data` are imported only when one runs."""
+"""`zkv export` and `zkv import`. Their steps and the formats in `zkv.data` are imported only when one runs."""
 
 from __future__ import annotations
 
+import re
 import sys
 from contextlib import ExitStack
 from functools import partial
@@ -24,23 +25,52 @@ STDIO: Final = "-"
   zkv export keys.jsonl                          write all keys of all namespaces
   zkv export --prefix user: | jq .value          write to standard output
   zkv export --namespace shop | zkv import - --namespace staging
+  zkv export redis://localhost:6379/0 --namespace redis --dry-run
 
 The export shows all keys at one moment, and needs up to twice their size in TMPDIR. A large collection takes
 several lines. If FILE exists, the command asks for confirmation, or needs --yes if it cannot ask. FILE is
 replaced only when the export is complete, and has mode 0600. With the secret of a user, only one namespace is
 exported; by default, these are the keys without a namespace.
+
+An export to Redis needs zkv[redis], and writes one namespace. Before the first write, it refuses the keys that
+Redis cannot hold, and asks before it overwrites or deletes keys. Each key appears whole, and an export that stops
+early can be repeated. A password can be given in the URL or in REDISCLI_AUTH. The exit status is 5 if Redis has
+evicted keys, or if keys were kept that other programs created meanwhile.
 """)
 @click.argument("file", default=STDIO, type=UserPath(allow_dash=True))
 @click.option(
     "--prefix", default="", metavar="PREFIX", help="Export only the keys and partitions that start with PREFIX."
 )
 @tuple_option
+@click.option("--dry-run", is_flag=True, help="Redis: check everything and print the summary, but write nothing.")
+@click.option("--if-absent", is_flag=True, help="Redis: do not overwrite existing keys.")
+@click.option(
+    "--other-keys",
+    type=click.Choice(["delete", "keep"]),
+    help="Redis: what to do with its keys that start with PREFIX and are not in the export.  [default: refuse]",
+)
+@click.option("--skip-unfit", is_flag=True, help="Redis: leave out the keys that it cannot hold.")
 @yes_option
-def export(ctx: click.Context, /, file: str, prefix: str, yes: bool, **options: Any) -> None:
-    """Write keys, values and TTLs to FILE as JSON Lines.
+def export(ctx: click.Context, /, file: str, **options: Any) -> None:
+    """Write keys, values and TTLs to a JSON Lines file, or to Redis.
 
-    Without FILE, write to standard output. `zkv import` reads the lines back without loss.
+    FILE is a file or a redis:// URL. Without it, write to standard output. `zkv import` reads the lines back without
+    loss.
     """
+    context = ClientContext(ctx, options)
+    if re.match(r"\w+://", file):
+        from zkv.cli.commands.client.export_steps import RedisExport
+
+        if not RedisExport(context, file, options).run():
+            ctx.exit(EXIT_CONDITION)
+        return
+    for name in ("dry_run", "if_absent", "other_keys", "skip_unfit"):
+        if options[name]:
+            raise click.UsageError(f"--{name.replace('_', '-')} applies only to a Redis URL: remove it")
+    _export_lines(context, file, options["prefix"], yes=options["yes"])
+
+
+def _export_lines(context: ClientContext, file: str, prefix: str, *, yes: bool) -> None:
     from zkv.cli.common.dump_context import confirm_replacement, manager_link, read_time_for_saving
     from zkv.cli.common.partial_work import Report, print_result, report_on_failure
     from zkv.data.atomic_file import AtomicFile
@@ -48,7 +78,6 @@ def export(ctx: click.Context, /, file: str, prefix: str, yes: bool, **options: 
     from zkv.data.importing.records import starts_key
     from zkv.data.json.lines import format_line
 
-    context = ClientContext(ctx, options)
     keys = 0
     start = context.key(prefix)
     if file.lower().endswith((".csv", ".tsv", ".xlsx")):
