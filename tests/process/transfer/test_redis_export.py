@@ -409,8 +409,13 @@ def test_stopped_export_keeps_the_old_value_and_can_be_repeated(kv, target, expo
         "eviction": lambda: target.delete(*target.keys("list:*")),
         "lost right": lambda: target.execute_command("ACL", "SETUSER", "default", "-rpush"),
     }
+
+    def strike_while_building():
+        if target.keys("list:*"):
+            faults[fault]()
+
     with monkeypatch.context() as patch:
-        after_call(patch, RedisTarget, "transact", faults[fault])
+        after_call(patch, RedisTarget, "transact", strike_while_building)
         if fault == "kill":
             patch.setattr(writer.RedisWriter, "_remove_asides", lambda _: None)
         export("--yes", "--other-keys", "delete", status=130 if fault in ("signal", "kill") else 3)
