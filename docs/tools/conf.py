@@ -50,6 +50,7 @@ NAVIGATION: Final = {
             "launch/shardmaps/README",
             "docs/operating/monitoring",
             "docs/operating/backup",
+            "docs/operating/undo",
             "docs/operating/resharding",
             "docs/operating/upgrading",
             "docs/operating/troubleshooting",

@@ -9,6 +9,7 @@ from zkv.cli.commands import datadir, dump, load, nodes, shards, status
 from zkv.cli.commands.backup import backup
 from zkv.cli.commands.namespaces import namespace
 from zkv.cli.commands.reshard import reshard
+from zkv.cli.commands.restore import restore
 from zkv.cli.commands.secret import secret
 from zkv.cli.commands.settings import set_settings
 from zkv.cli.commands.top import top
@@ -30,6 +31,7 @@ Examples:
   zkv admin declare-dead server3       declare an unresponsive node permanently dead
   zkv admin dump backup.zkv            write all keys to a file that any cluster can load
   zkv admin backup --backup-dir DIR    write a verified dump; --backup-every 1h repeats that
+  zkv admin restore DIR --to 10m       return the keys to what they were ten minutes ago
   zkv admin secret new cluster.secret  create a secret for authentication and encryption
   zkv admin user list                  show the users and their namespaces
   zkv admin namespace list             show the size and the quota of each namespace
@@ -57,6 +59,7 @@ for _command in (
     *dump.COMMANDS,
     *load.COMMANDS,
     backup,
+    restore,
     reshard,
     secret,
     user,

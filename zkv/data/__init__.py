@@ -14,5 +14,6 @@ json/         reads and writes records as JSON
 redis/        reads records from Redis, and writes them to it
 exporting     reads the records of an export from a snapshot
 backups/      automatic backups
+restoring/    makes the keys what they were at a restore point
 resharding/   copies a whole cluster into one with another number of shards
 """

@@ -53,9 +53,9 @@ class Staging:
         return bool(self._db.execute("DELETE FROM staged_keys WHERE key = ?", (wire.pack(key),)).rowcount)
 
     def details_of(self, key: Key) -> Any:
-        """Return the details of a key that is staged."""
-        (packed,) = self._db.execute("SELECT details FROM staged_keys WHERE key = ?", (wire.pack(key),)).fetchone()
-        return msgpack.unpackb(packed)
+        """Return the details of a key, or None if it is not staged."""
+        row = self._db.execute("SELECT details FROM staged_keys WHERE key = ?", (wire.pack(key),)).fetchone()
+        return None if row is None else msgpack.unpackb(row[0])
 
     def entries(self, *, of_collections: bool | None = None) -> Iterator[tuple[Key, Any]]:
         """Yield the collections, or the other keys, or by default both, each with its details."""

@@ -108,7 +108,7 @@ class Summarizer:
             entry = entry._replace(kind=shown_kind(event), write_impact="")
             if entry.kind == MISSING:
                 self._failures[node] = entry
-        elif kind in ("flush", "load"):
+        elif kind in ("flush", "load", "restore"):
             entry = entry._replace(text=event["text"])  # it quotes keys and files, which must not be reformatted
         elif kind == "suspect":
             self._last_heard_ms[node] = time_ms - event["silence_ms"]

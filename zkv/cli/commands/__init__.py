@@ -13,6 +13,10 @@ zkv admin:
     load_steps       its checks and its writes
     load_report      its output
     backup           backup
+    restore          restore
+    restore_source   which point it restores
+    restore_steps    its checks and its writes
+    restore_report   what it shows before it asks
     reshard          reshard dump, load
     secret           secret new, client, text, add, switch, retire
     users            user add, list, show, grant, revoke, export, remove; secret shared

@@ -24,12 +24,17 @@ from zkv.cli.common.dump_context import (
     read_time,
     resolve_managers_for,
 )
-from zkv.cli.common.loads import confirm_load, describe_early_trims, reporting_failure, warn_of_offset
+from zkv.cli.common.loads import (
+    confirm_load,
+    describe_early_trims,
+    keep_tokens_rising,
+    reporting_failure,
+    warn_of_offset,
+)
 from zkv.cli.common.options import EXIT_CONDITION, CommandFailure
 from zkv.cli.common.output import echo
 from zkv.client import Client
 from zkv.data.dump_source.checks import check_limits, count
-from zkv.data.dump_source.fencing import raise_epochs
 from zkv.data.dump_source.preview import Preview, preview
 from zkv.data.dump_source.selection import Selection
 from zkv.data.dump_source.source import DumpSource, open_verified
@@ -38,8 +43,8 @@ from zkv.data.loading.room import RoomCheck
 from zkv.data.loading.times import ClusterTime, origin_time
 from zkv.data.loading.writing import load
 from zkv.data.tally import Loaded, LoadTally
-from zkv.errors import AccessDenied, ManagerUnreachable, OutOfMemory, Unavailable, ZkvError
-from zkv.runtime.client.admin_link import AdminLink, AdminRefused
+from zkv.errors import ManagerUnreachable, OutOfMemory, Unavailable, ZkvError
+from zkv.runtime.client.admin_link import AdminLink
 from zkv.text.render import as_json, byte_count, counted
 
 CONNECT_S: Final = 0.5
@@ -210,7 +215,7 @@ class _Steps:
         with _key_bar("loaded", self._options.json_) as show:
             now = self._read_now()
             dump = self._dump_at(now)
-            self._raise_epochs(now)
+            keep_tokens_rising(self._manager, self._timeout_s, dump, now.cluster_ms)
             namespace = dump.selection.target_namespace
             with leaving_event(self._manager, self._timeout_s, tally, "load", namespace, *self._describe_command()):
                 return load(
@@ -220,16 +225,6 @@ class _Steps:
                     show=lambda done: show(done, dump.contents.keys),
                     tally=tally,
                 )
-
-    def _raise_epochs(self, now: _Now) -> None:
-        moves_keys = self._dump.selection.into is not None
-        with manager_link(self._manager, self._timeout_s) as link:
-            try:
-                raise_epochs(link, self._dump.contents, now.cluster_ms, self._timeout_s, moves_keys=moves_keys)
-            except (AdminRefused, AccessDenied) as error:
-                why = "the manager cannot raise the epochs that far"
-                why = "raising the epochs needs the cluster's own secret" if isinstance(error, AccessDenied) else why
-                echo(f"Warning: fencing tokens may be lower than those of the dumped cluster: {why}", err=True)
 
     def _describe_command(self) -> list[str]:
         file = self._options.file

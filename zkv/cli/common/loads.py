@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
+from zkv.cli.common.dump_context import manager_link
 from zkv.cli.common.options import confirm_loss
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import describe_tally, report_on_failure
@@ -14,10 +15,14 @@ from zkv.client.streams.copies import Bounds
 from zkv.core.dates import TOLERATED_OFFSET_S, is_notable
 from zkv.core.key_names import name_of
 from zkv.core.protocol.collections import STREAM
+from zkv.data.dump_source.fencing import raise_epochs
+from zkv.data.dump_source.source import DumpSource
 from zkv.data.loading.rebuilding import Copy
 from zkv.data.loading.room import Evictions
 from zkv.data.loading.source import Source, writes_of
 from zkv.data.tally import LoadTally
+from zkv.errors import AccessDenied
+from zkv.runtime.client.admin_link import AdminRefused
 from zkv.text.dates import SEE_TROUBLESHOOTING, describe_loaded_offset, describe_offset
 from zkv.text.render import counted
 
@@ -28,6 +33,18 @@ def reporting_failure(
     """If the block fails, report how many keys were written. `verb` is "load" or "import". JSON also has `fields`."""
     report = partial(describe_tally, tally, "key", f"{verb}ed", f"repeat the command to {verb} the rest")
     return report_on_failure(report, json=json_, about=[fields])
+
+
+def keep_tokens_rising(manager: str, timeout_s: float, dump: DumpSource, cluster_ms: int) -> None:
+    """Raise the cluster's epochs if the keys of a dump need that, or warn that this is not possible."""
+    moves_keys = dump.selection.into is not None
+    with manager_link(manager, timeout_s) as link:
+        try:
+            raise_epochs(link, dump.contents, cluster_ms, timeout_s, moves_keys=moves_keys)
+        except (AdminRefused, AccessDenied) as error:
+            why = "the manager cannot raise the epochs that far"
+            why = "raising the epochs needs the cluster's own secret" if isinstance(error, AccessDenied) else why
+            echo(f"Warning: fencing tokens may be lower than those of the dumped cluster: {why}", err=True)
 
 
 def warn_of_offset(offset_s: int) -> None:

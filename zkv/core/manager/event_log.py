@@ -54,6 +54,7 @@ KINDS: Final = frozenset(
         "disk",
         "flush",  # reported by the writer, as is "load"
         "load",
+        "restore",
         "stall",  # a wait has made no progress for too long (`zkv.core.stalls`)
         "resumed",  # a stall has ended
     )

@@ -19,6 +19,8 @@ INSTALMENT_CALLS: Final = 256
 """Maximum number of calls in one instalment."""
 IDLE_MS: Final = 15_000.0
 """A primary discards an unfinished collection when it has had no instalment for this long."""
+CONDITIONS_VERSION: Final = 8
+"""The cluster version from which nodes know `Instalment.replaces`."""
 
 KEPT: Final = "kept"
 """The instalment has `if_absent`, and the key exists."""
@@ -41,12 +43,19 @@ class Instalment(NamedTuple):
     if_absent: bool
     """Whether an existing key is kept. A stream that has never had an entry is still replaced by another stream, which
     inherits its groups, because a waiting worker creates its stream again as soon as that is deleted."""
+    replaces: int | bytes = 0
+    """With `if_absent`, an existing key is still replaced if it has this version, or is a stream with this last id."""
+
+    def packed(self) -> bytes:
+        """Return the instalment as a value. It has no field that an older node would refuse, unless that is needed."""
+        return wire.pack(self if self.replaces else self[:-1])
 
 
 def read_instalment(packed: Any) -> Instalment:
     """Return the instalment that a client has sent, with its calls unpacked. Raises one of `wire.UNPARSABLE`."""
     fields = wire.unpack_foreign(packed) if type(packed) is bytes else None
-    if type(fields) is not list or list(map(type, fields)) != [int, int, list, bool, bool]:
+    types = list(map(type, fields)) if type(fields) is list else []
+    if not fields or types[:5] != [int, int, list, bool, bool] or types[5:] not in ([], [int], [bytes]):
         raise Malformed("invalid REPLACE: expected a generation, a number, a list of calls and two flags")
     instalment = Instalment(*fields)
     if not 0 < len(instalment.calls) <= INSTALMENT_CALLS:

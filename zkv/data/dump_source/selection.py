@@ -19,9 +19,12 @@ from zkv.core.namespaces import MARKER, Key, split
 from zkv.data.format.summary import NO_NAMESPACE
 from zkv.migrations.old_job_format import owners_of
 
+RESTORE_MARK: Final = "zkv:restore"
+"""The key that says that a restore has not finished (`zkv.data.restoring.marks`)."""
 _COORDINATION_NAME: Final = re.compile(
     rf"(?:{MARKER}[^:]*:)?"
     rf"(?:{LOCK_PREFIX}|{STAMP_PREFIX}|{caching.PREFIX}.*:claim\Z|zkv:canary:|zkv:drill\Z"
+    rf"|{RESTORE_MARK}(?::all)?\Z"
     r"|torchrun:.*:store:torch\.rendezvous\.)",
     re.DOTALL,
 )

@@ -63,13 +63,19 @@ class SortedCollections:
         self._staging.add_members(zip(owners, block.suffixes, block.values, strict=True))
 
     def __iter__(self) -> Iterator[Copy]:
-        for key, details in self._staging.entries():
-            staged = _Staged(*details)
-            members = partial(self._staging.members, staged.owner)
-            copy = Copy(key, staged.kind, staged.expires_ms, partial(self._all_items, key, staged, members))
-            if self._claims:
-                copy = copy._replace(claims=partial(self._claims, staged.kind, members))
-            yield copy
+        return (self._copy(key, _Staged(*details)) for key, details in self._staging.entries())
+
+    def get(self, key: str | bytes) -> Copy | None:
+        """Return the collection under a key, if one was added."""
+        details = self._staging.details_of(key)
+        return None if details is None else self._copy(key, _Staged(*details))
+
+    def _copy(self, key: str | bytes, staged: _Staged) -> Copy:
+        members = partial(self._staging.members, staged.owner)
+        copy = Copy(key, staged.kind, staged.expires_ms, partial(self._all_items, key, staged, members))
+        if self._claims:
+            copy = copy._replace(claims=partial(self._claims, staged.kind, members))
+        return copy
 
     def _all_items(self, key: str | bytes, staged: _Staged, members: MembersOf) -> Iterator[Item]:
         found = self._jobs(staged.owner) if staged.kind == QUEUE else _items(staged.kind, members)

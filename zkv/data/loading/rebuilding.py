@@ -39,6 +39,8 @@ class Copy(NamedTuple):
     """Each call starts at the first item."""
     claims: Callable[[], Iterable[tuple[bytes, int]]] = tuple
     """Returns the calls that let workers keep their jobs, as `calls_of` does. They follow those for the items."""
+    replaces: int | bytes = 0
+    """See `Instalment.replaces`."""
 
     def has_expired(self, now_ms: int) -> bool:
         """Return whether the collection has expired at the origin time `now_ms`."""

@@ -18,7 +18,6 @@ from zkv.core.client.calls import Call
 from zkv.core.client.results import OpResult
 from zkv.core.durations import Duration
 from zkv.core.key_names import name_of
-from zkv.core.protocol import wire
 from zkv.core.protocol.collections import PAGE_BYTES
 from zkv.core.protocol.replacements import INSTALMENT_CALLS, INVALID, KEPT, LOST, Instalment
 from zkv.core.shardmap import ShardMap
@@ -109,7 +108,7 @@ class Replacer:
         def finish(call: Call, shard_map: ShardMap) -> list[Any]:
             return [_result(*row, shard_map) for row in zip(replies_of(call, self._manager), keys, strict=True)]
 
-        values = [wire.pack(instalment) for _, instalment in batch]
+        values = [instalment._replace(replaces=copy.replaces).packed() for copy, instalment in batch]
         ttls = [max(1, copy.expires_ms - self._now_ms()) if copy.expires_ms else 0 for copy, _ in batch]
         plan = Many(operations.REPLACE, keys, finish, values=values, timeout_s=self._timeout_s, stored=True)
         plan.ttls = ttls if any(ttls) else None

@@ -126,8 +126,8 @@ class RoomCheck:
 
     # --- before the load ----------------------------------------------------------------------------------------------
 
-    def require(self, *, if_absent: bool) -> None:
-        """Raise OutOfMemory if a quota or a node lacks the room for the load."""
+    def require(self, *, if_absent: bool, deleted: Iterable[Key] = ()) -> None:
+        """Raise OutOfMemory if a quota or a node lacks the room for the load, after `deleted` have been deleted."""
         if not any(room.quota_bytes or room.max_bytes for room in self._rooms.values()):
             return
         writes = self._writes()
@@ -138,6 +138,7 @@ class RoomCheck:
         if not evicts and not _shortage(self._map, self._rooms, ((write, 0) for write in chain(first, writes))):
             return
         again = iter(first) if len(first) < REMEMBERED_KEYS else self._writes()
+        again = chain((_Write(key, 0) for key in deleted), again)
         shortage = _shortage(self._map, self._rooms, self._with_present_sizes(again, if_absent))
         if shortage:
             raise OutOfMemory(shortage)

@@ -81,7 +81,7 @@ def _digest(copy: Copy, now_ms: int) -> bytes | None:
     if copy.kind == QUEUE:
         items = ((name, value, priority, tries, is_last) for name, value, priority, _, tries, is_last, *_ in items)
     elif copy.kind == STREAM:
-        items = _lasting_parts(items, now_ms)
+        items = lasting_parts(items, now_ms)
     digest = xxh3_64(seed=copy.kind)
     is_empty = True
     for item in items:
@@ -90,7 +90,7 @@ def _digest(copy: Copy, now_ms: int) -> bytes | None:
     return None if is_empty else digest.digest()
 
 
-def _lasting_parts(items: Iterator[Item], now_ms: int) -> Iterator[tuple[Any, ...]]:
+def lasting_parts(items: Iterator[Item], now_ms: int) -> Iterator[tuple[Any, ...]]:
     """Yield the parts of a stream that its maximum age cannot have changed."""
     bounds = Bounds.of(next(items))
     assert bounds is not None

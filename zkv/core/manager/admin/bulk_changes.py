@@ -27,7 +27,7 @@ from zkv.core.protocol.wire import Malformed
 from zkv.core.text import one_line
 
 RECORD: Final = "record"
-ACTIONS: Final = {"flush": "flushed", "load": "loaded"}
+ACTIONS: Final = {"flush": "flushed", "load": "loaded", "restore": "restored"}
 """For each kind of event, the verb of its text."""
 ACCOUNT_CHARS: Final = 100
 DETAIL_CHARS: Final = 600

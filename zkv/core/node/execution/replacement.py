@@ -90,9 +90,10 @@ class Replacement(Staging):
         calls = list(instalment.calls)
         first_verb = calls[0][0]
         kind = VERBS[first_verb].kind
-        if instalment.if_absent and self._store.value(self._shard, self._key) is not None:
+        exists = self._store.value(self._shard, self._key) is not None
+        if instalment.if_absent and exists and not self._is_named_by(instalment.replaces):
             # A stream that has never had an entry counts as absent, and passes its groups on to the new one.
-            unused = self._unused_stream() if kind == STREAM else None
+            unused = self._stream_ending_at(ZERO_ID) if kind == STREAM else None
             if unused is None:
                 raise Failed(wire.UNMET, wire.pack(KEPT))
             if instalment.is_last:
@@ -107,13 +108,19 @@ class Replacement(Staging):
         assert self._called is not None
         return self._called
 
-    def _unused_stream(self) -> Collection | None:
-        """Return the stored stream if it has never had an entry."""
+    def _is_named_by(self, replaces: int | bytes) -> bool:
+        """Return whether the stored value, which exists, is the one that the instalment may replace."""
+        if isinstance(replaces, bytes):
+            return self._stream_ending_at(replaces) is not None
+        return replaces == self.stored_version(self._key)
+
+    def _stream_ending_at(self, last: bytes) -> Collection | None:
+        """Return the stored stream if it has this last id. That is `ZERO_ID` if it has never had an entry."""
         header = header_of(self._store.value(self._shard, self._key))
         if header is None or header.kind != STREAM:
             return None
         stream = Collection(self.state, self._shard, header, self._key)
-        return stream if streams.state_of(stream).own_last == ZERO_ID else None
+        return stream if streams.state_of(stream).own_last == last else None
 
     def _members(self, collection: Collection) -> list[Row]:
         """Return the last staged row of each member, except for the state of a stream."""

@@ -24,6 +24,7 @@ PROTECTED_PREFIXES: Final = (
     "zkv:queue:",  # work queues, and the jobs that are stored as a key each
     "zkv:clock",  # the clock to which the due times of such jobs refer
     "zkv:drill",
+    "zkv:restore",  # the mark of an unfinished restore
 )
 """In any namespace. These are stored formats of the client's recipes."""
 STOP_COUNT_PREFIXES: Final = tuple(PARTITION_TYPES[0] + start for start in (b"zkv:queue:", b"zkv:group:"))
