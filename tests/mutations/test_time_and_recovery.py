@@ -20,6 +20,7 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, shard_of
 from zkv.data.dump_source.batches import Batches
 from zkv.data.dumping.barrier import Cut
+from zkv.data.dumping.output import DumpOutput
 from zkv.data.dumping.snapshots import SnapshotWriter
 from zkv.data.format import DumpWriter, Entries, Head
 from zkv.data.format.summary import verify
@@ -69,7 +70,8 @@ class Dumper:
         self._bench = bench
         self._sink = io.BytesIO()
         scan_ids = count(1)
-        self._writer = SnapshotWriter(self._sink, DUMP_HEAD, lambda bits: next(scan_ids), self._cut_at("P"))
+        output = DumpOutput(DumpWriter(self._sink), DUMP_HEAD)
+        self._writer = SnapshotWriter(output, lambda bits: next(scan_ids), self._cut_at("P"))
 
     def _cut_at(self, primary):
         return Cut([self._bench.node(primary).state.storage.store.positions[0]])

@@ -7,7 +7,9 @@ from itertools import count
 from tests.scenario.collection_calls import C, call
 from tests.scenario.harness import S, T
 from tests.scenario.transaction_calls import Runner
+from tests.support.chains import MemoryFile, contents_of, flattened
 from zkv.client.plans import Many, One
+from zkv.core.cluster_version import CURRENT
 from zkv.core.node.storage.wal_buffer import DiskStatus
 from zkv.core.operations import BARRIER
 from zkv.data.dump_source.batches import Batches
@@ -15,6 +17,8 @@ from zkv.data.dump_source.exact_copy import ExactCopy
 from zkv.data.dump_source.source import DumpSource
 from zkv.data.dumping import cluster as dumping
 from zkv.data.format.summary import verify
+from zkv.data.increments.links import LinkReader, verify_link
+from zkv.data.increments.making import back_up_procedure
 from zkv.data.loading import writing
 from zkv.data.loading.source import Reading
 from zkv.data.tally import LoadTally
@@ -45,6 +49,56 @@ class Dumper(Runner):
     def both(self):
         entries = self.dump()
         return [entries[S], entries[T]]
+
+
+class Chain(Dumper):
+    """Runs the production backups, one shard at a time."""
+
+    def __init__(self, bench, cluster_version=CURRENT):
+        super().__init__(bench)
+        self.cluster_version = cluster_version
+        self.files = []
+        self.baseline = None
+        self._ids = count(10**6)
+
+    def add_link(self):
+        """Make the next backup, and return its `Link`."""
+        sink = io.BytesIO()
+        self.sent.clear()
+        steps = back_up_procedure(
+            self.manager,
+            sink,
+            self.baseline,
+            lambda: self.cluster_version,
+            cluster_ms=self.bench.cluster_ms,
+            date_ms=self.bench.cluster_ms,
+            timeout_s=5.0,
+            date=lambda: self.bench.cluster_ms,
+            clock=self.clock_ms,
+            new_scan_id=lambda _: next(self._ids),
+            concurrency=1,
+        )
+        self.baseline = self._run(steps)
+        self.before = lambda _: None
+        self.files.append(MemoryFile(f"link{len(self.files)}", sink.getvalue()))
+        assert verify_link(io.BytesIO(sink.getvalue())) == self.baseline.link
+        return self.baseline.link
+
+    def stored(self):
+        """Return key -> value for the changes in the last link, including those of abandoned attempts."""
+        parts = [changes.rows for changes in LinkReader(io.BytesIO(self.files[-1].data))]
+        return {key: value for rows in parts for key, value in zip(rows.keys, rows.values, strict=True)}
+
+    def point(self):
+        """Return the contents of the last point."""
+        return contents_of(flattened(self.files))
+
+    def present(self):
+        """Return the contents of a full dump."""
+        sink = io.BytesIO()
+        options = {"timeout_s": 5.0, "clock": self.clock_ms, "new_scan_id": lambda _: next(self._ids)}
+        self._run(dumping.dump_procedure(self.manager, sink, 0, lambda _: None, **options))
+        return contents_of(sink.getvalue())
 
 
 def delay_hold_at_q(dumper, action):

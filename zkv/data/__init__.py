@@ -6,6 +6,7 @@ shared_disk   keeps an output file from taking the disk space that nodes need
 atomic_file   an output file that appears only when it is complete
 format/       the dump file: its reader and its writer
 dumping/      writes the contents of a cluster at one moment as a dump
+increments/   stores only what has changed since an earlier backup, and turns such a chain into a dump
 loading/      writes the keys of a source into a cluster
 dump_source/  a dump as the source of a load
 importing/    records in a foreign format as the source of a load

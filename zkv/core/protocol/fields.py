@@ -16,6 +16,7 @@ An operand that is a plain number needs none. It is:
 from __future__ import annotations
 
 from collections.abc import Sequence
+from struct import Struct
 from typing import Any, Final, NamedTuple
 
 from zkv.core.protocol import wire
@@ -46,6 +47,29 @@ def scan_value(scan_id: int, mode: int, *, is_for_dump: bool = False, is_in_any_
     if is_in_any_order:
         value |= wire.ANY_ORDER
     return value
+
+
+SCAN_WITH_POSITION: Final = Struct("<QQ")
+"""The value of a dump's SCAN that wants only the values written after a position: its `scan_value`, and the position.
+It is sent from cluster version 8 on (SAFETY 49)."""
+_SCAN_VALUE_BITS: Final = 64
+
+
+def scan_number(value: Any) -> int:
+    """Return the value of a SCAN, in either form, as one number that identifies the scan. Raises `Malformed`."""
+    since = 0
+    if type(value) is bytes and len(value) == SCAN_WITH_POSITION.size:
+        value, since = SCAN_WITH_POSITION.unpack(value)
+        if not value & wire.FOR_DUMP or value & SCAN_MODE_MASK != wire.SCAN_FROZEN:
+            raise wire.Malformed("invalid scan: only the frozen scan of a dump may name a position")
+    if type(value) is not int or not 0 <= value < 2**63:
+        raise wire.Malformed("invalid scan id: expected an integer from 0 to 2**63 - 1")
+    return since << _SCAN_VALUE_BITS | value
+
+
+def scan_since(number: int) -> int:
+    """Return the position in a `scan_number`, or 0 if the scan wants all values."""
+    return number >> _SCAN_VALUE_BITS
 
 
 class ScanOptions(NamedTuple):

@@ -1,7 +1,7 @@
 """Define the *inline* form of a small hash or set, whose header holds its members (SAFETY 50). It never changes.
 
-The header has the cursor `INLINE`, and is followed by `[suffixes, values]` in MessagePack. Only nodes know this form. A
-client gets the *bare* header, which is the one that the collection would have if its members were entries.
+The header has the cursor `INLINE`, and is followed by `[suffixes, values]` in MessagePack. Nodes and increments store
+this form. A client gets the *bare* header, which the collection would have if its members were entries.
 
 A call reads inline members as if an earlier call had staged them, so the verbs do not know the form. The write that
 exceeds the limits below converts the members to entries, and a collection that shrinks is not converted back.

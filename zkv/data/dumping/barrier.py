@@ -181,7 +181,7 @@ class Barrier:
         self._released_ms = self._clock()
 
     def plan(
-        self, op: int, shards: Sequence[int], values: Sequence[int] | None, operands: Sequence[int]
+        self, op: int, shards: Sequence[int], values: Sequence[Any] | None, operands: Sequence[int]
     ) -> Many[tuple[list[int], Sequence[Any]]]:
         """Return a plan that sends an operation to each of `shards`, and returns versions and results."""
         timeout_s = RELEASE_TIMEOUT_S if op == operations.RELEASE else self._timeout_s

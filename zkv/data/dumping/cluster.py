@@ -12,8 +12,9 @@ from zkv.core.durations import Duration
 from zkv.core.namespaces import prefix_of, split
 from zkv.data.dumping.barrier import Barrier
 from zkv.data.dumping.ephemeral import list_ephemeral
+from zkv.data.dumping.output import DumpOutput, Output
 from zkv.data.dumping.snapshots import ATTEMPTS, CONCURRENT_SHARDS, Dumped, SnapshotWriter
-from zkv.data.format import Entries, Head, Sink
+from zkv.data.format import DumpWriter, Entries, Head, Sink
 from zkv.runtime.clock import now_ms
 from zkv.runtime.randomness import SYSTEM_RANDOM
 
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from zkv.client import Client
     from zkv.core.shardmap import ShardMap
 
-__all__ = ["ATTEMPTS", "Dumped", "dump", "dump_procedure"]
+__all__ = ["ATTEMPTS", "Dumped", "dump", "dump_procedure", "fetch_into", "head_of"]
 
 
 def dump(
@@ -69,24 +70,55 @@ def dump_procedure(
 ) -> Generator[Step, Any, Dumped]:
     """Do what `dump` does, as a procedure (`zkv.client.plans`) that the simulator can run too."""
     shard_map: ShardMap = yield FetchMap(timeout_s)
-    head = Head(shard_map.cluster, len(shard_map.shards), cluster_ms, f"zkv {__version__}", date_ms)
+    output = DumpOutput(DumpWriter(sink), head_of(shard_map, cluster_ms, date_ms), narrow)
+    steps = fetch_into(
+        output,
+        manager,
+        shard_map,
+        show,
+        namespace=namespace,
+        timeout_s=timeout_s,
+        clock=clock,
+        new_scan_id=new_scan_id,
+        concurrency=concurrency,
+    )
+    return (yield from steps)
+
+
+def head_of(shard_map: ShardMap, cluster_ms: int, date_ms: int) -> Head:
+    """Return the head of a dump that this release begins at the given time."""
+    return Head(shard_map.cluster, len(shard_map.shards), cluster_ms, f"zkv {__version__}", date_ms)
+
+
+def fetch_into(
+    output: Output,
+    manager: str,
+    shard_map: ShardMap,
+    show: Callable[[Dumped], object],
+    *,
+    namespace: str | None,
+    timeout_s: Duration | None,
+    clock: Callable[[], float],
+    new_scan_id: Callable[[int], int],
+    concurrency: int,
+) -> Generator[Step, Any, Dumped]:
+    """Find a cut of the cluster that has `shard_map`, and pass the pages that `output` needs of it."""
+    shards = len(shard_map.shards)
     barrier = Barrier(manager, shard_map, timeout_s, clock, "" if namespace is None else prefix_of(namespace))
     try:
         cut = yield from barrier.find_cut(ATTEMPTS)
-        snapshots = SnapshotWriter(
-            sink, head, new_scan_id, cut, attempts=ATTEMPTS, concurrency=concurrency, narrow=narrow
-        )
+        snapshots = SnapshotWriter(output, new_scan_id, cut, attempts=ATTEMPTS, concurrency=concurrency)
         show(snapshots.state)
         while not snapshots.done:
-            if snapshots.has_lost_cut:
-                snapshots.restart_all((yield from barrier.find_cut(ATTEMPTS)))
             yield from barrier.renew(snapshots.first_needed)
             snapshots.write_pages(*(yield barrier.plan(operations.SCAN, *snapshots.next_request())))
             show(snapshots.state)
+            if snapshots.has_lost_cut:
+                snapshots.restart_all((yield from barrier.find_cut(ATTEMPTS)))
     except Exception:
-        yield from barrier.release(head.shards)
+        yield from barrier.release(shards)
         raise
-    yield from barrier.release(head.shards)
-    ephemeral = yield from list_ephemeral(manager, head.shards, timeout_s, new_scan_id)
+    yield from barrier.release(shards)
+    ephemeral = yield from list_ephemeral(manager, shards, timeout_s, new_scan_id)
     snapshots.finish([[key for key in keys if namespace in (None, split(key)[0] or "")] for keys in ephemeral])
     return snapshots.state

@@ -121,7 +121,7 @@ def _copy(spool: IO[bytes], sink: Sink, prefixes: Prefixes, generations: set[tup
 
 def _as_entries(members: Members) -> Entries:
     """Return members as a page, in which `DumpWriter` takes them. It stores no versions or expiries for them."""
-    shard, attempt, generations, suffixes, values = members
+    shard, attempt, generations, suffixes, values, _ = members
     keys: list[Key] = [member_prefix(shard, each) + suffix for each, suffix in zip(generations, suffixes, strict=True)]
     zeros = wire.pack_u64([0] * len(keys))
     return Entries(shard, attempt, keys, zeros, values, zeros)

@@ -1,4 +1,4 @@
-"""Takes a point-in-time snapshot of each shard: decides which pages to fetch, and writes them to the dump.
+"""Takes a point-in-time snapshot of each shard: decides which pages to fetch, and passes them to an `Output`.
 
 This module is pure: `cluster` fetches the pages.
 
@@ -23,7 +23,8 @@ from typing import Any, Final, NamedTuple
 
 from zkv.core.protocol import fields, wire
 from zkv.data.dumping.barrier import Cut
-from zkv.data.format import DumpWriter, Entries, Head, Sink
+from zkv.data.dumping.output import Output, ShardEnd
+from zkv.data.format import Entries
 from zkv.errors import ProtocolError, Unavailable
 
 CONCURRENT_SHARDS: Final = 16
@@ -51,8 +52,8 @@ class PageRequest(NamedTuple):
     """A request for the next page of several shards, as the columns of one `operations.SCAN` call."""
 
     shards: list[int]
-    values: list[int]
-    """For each shard, the scan id combined with its mode and flags."""
+    values: list[Any]
+    """For each shard, the scan id combined with its mode and flags, and perhaps with a position."""
     operands: list[int]
     """For each shard, the cursor of the page; 0 for the first page."""
 
@@ -71,16 +72,20 @@ class _Shard:
         self.number = number
         self.attempt = 0
         self.scan_id = self.cursor = 0
+        self.since = 0
+        """The position up to which this attempt needs no values."""
 
     @property
-    def scan_value(self) -> int:
+    def scan_value(self) -> int | bytes:
         """The value of this attempt's SCAN operations."""
-        return fields.scan_value(self.scan_id, wire.SCAN_FROZEN, is_for_dump=True, is_in_any_order=self.attempt == 1)
+        value = fields.scan_value(self.scan_id, wire.SCAN_FROZEN, is_for_dump=True, is_in_any_order=self.attempt == 1)
+        return fields.SCAN_WITH_POSITION.pack(value, self.since) if self.since else value
 
-    def begin(self, scan_id: int) -> None:
+    def begin(self, scan_id: int, output: Output) -> None:
         """Start a new attempt. It needs a new scan id, because the node may have restarted the old scan by itself."""
         self.attempt += 1
         self.scan_id = scan_id
+        self.since = output.begin(self.number)
         self.cursor = 0
 
 
@@ -88,36 +93,36 @@ class SnapshotWriter:
     """Writes a dump. Until it is `done`, call `next_request`, fetch the pages, and pass them to `write_pages`.
 
     Then call `finish`. If any of these steps fails, the dump has failed. `new_scan_id(bits)` must return an id that the
-    client has not used before. `narrow` returns the part of a page that is written.
+    client has not used before.
     """
 
     def __init__(
         self,
-        sink: Sink,
-        head: Head,
+        output: Output,
         new_scan_id: Callable[[int], int],
         cut: Cut,
         *,
         attempts: int = ATTEMPTS,
         concurrency: int = CONCURRENT_SHARDS,
-        narrow: Callable[[Entries], Entries] | None = None,
     ) -> None:
-        self._narrow = narrow
+        self._output = output
         self._new_scan_id = new_scan_id
         self._attempts = attempts
         self._max_concurrency = self._concurrency = concurrency
-        self._shards = list(map(_Shard, range(head.shards)))
-        self._remaining = head.shards
-        self._waiting = deque(self._shards)
-        self._in_progress: list[_Shard] = []
+        self._shards = list(map(_Shard, range(len(cut.positions))))
         self._requested: list[_Shard] = []
-        self._restarts = self._keys = 0
+        self._restarts = self._cuts = 0
+        self._start_from(cut)
+
+    def _start_from(self, cut: Cut) -> None:
+        self._waiting = deque(self._shards[number] for number in self._output.start(cut))
+        self._needed = self._remaining = len(self._waiting)
+        self._in_progress: list[_Shard] = []
+        self._keys = 0
         self._cut = cut
-        self._cuts = 1
+        self._cuts += 1
         self.has_lost_cut = False
         """Whether a snapshot has not fitted the cut. `restart_all` must then precede the next request."""
-        self._writer = DumpWriter(sink)
-        self._writer.head(head)
 
     @property
     def done(self) -> bool:
@@ -128,7 +133,7 @@ class SnapshotWriter:
     def state(self) -> Dumped:
         """The progress so far."""
         count = len(self._shards)
-        return Dumped(count - self._remaining, count, self._keys, self._writer.bytes, self._restarts)
+        return Dumped(count - self._remaining, count, self._keys, self._output.bytes, self._restarts)
 
     @property
     def first_needed(self) -> int:
@@ -137,20 +142,14 @@ class SnapshotWriter:
 
     def restart_all(self, cut: Cut) -> None:
         """Void all snapshots, and continue from a new cut."""
-        self._restarts += len(self._shards) - len(self._waiting)
-        self._remaining = len(self._shards)
-        self._keys = 0
-        self._waiting = deque(self._shards)
-        self._in_progress = []
-        self._cut = cut
-        self._cuts = self._cuts + 1
-        self.has_lost_cut = False
+        self._restarts += self._needed - len(self._waiting)
+        self._start_from(cut)
 
     def next_request(self) -> PageRequest:
         """Return the next pages to fetch."""
         while self._waiting and len(self._in_progress) < self._concurrency:
             shard = self._waiting.popleft()
-            shard.begin(self._new_scan_id(SCAN_ID_BITS))
+            shard.begin(self._new_scan_id(SCAN_ID_BITS), self._output)
             self._in_progress.append(shard)
         requested = self._requested = self._in_progress[: self._concurrency]
         return PageRequest(
@@ -169,8 +168,8 @@ class SnapshotWriter:
         inconsistent = [shard for shard, version, page in received if not self._write_page(shard, version, page)]
         for shard in inconsistent:
             self._restart(shard)
-        complete = {shard for shard, _, page in received if shard not in inconsistent and page[4] is None}
-        self._keys += sum(self._writer.records_of(shard.number, shard.attempt) for shard in complete)
+        complete = [shard for shard, _, page in received if shard not in inconsistent and page[4] is None]
+        self._keys += sum(self._output.complete(shard.number, shard.attempt) for shard in complete)
         self._in_progress = [shard for shard in self._in_progress if shard not in complete]
         self._remaining -= len(complete)
         more = self._concurrency + len(complete)
@@ -178,9 +177,8 @@ class SnapshotWriter:
 
     def finish(self, ephemeral: Sequence[Sequence[str | bytes]]) -> None:
         """Write the end blocks, with the ephemeral keys of each shard, and the footer."""
-        for shard, keys in zip(self._shards, ephemeral, strict=True):
-            self._writer.end(shard.number, shard.attempt, self._cut.positions[shard.number], keys)
-        self._writer.foot()
+        rows = zip(self._shards, self._cut.positions, ephemeral, strict=True)
+        self._output.finish([ShardEnd(shard.number, shard.attempt, position, keys) for shard, position, keys in rows])
 
     def _write_page(self, shard: _Shard, version: int, page: list[Any]) -> bool:
         """Write a page. Return False if the shard's snapshot must restart."""
@@ -192,9 +190,8 @@ class SnapshotWriter:
         if not self._continues_snapshot(shard, version):
             self.has_lost_cut = True
             return False
-        if keys:
-            entries = Entries(shard.number, shard.attempt, keys, versions, values, expiries)
-            self._writer.entries(self._narrow(entries) if self._narrow else entries)
+        if keys and not self._output.write(Entries(shard.number, shard.attempt, keys, versions, values, expiries)):
+            return False
         if cursor is not None:
             shard.cursor = cursor
         return True
@@ -210,5 +207,5 @@ class SnapshotWriter:
                 "changing, or its pages are fetched too slowly; nothing was saved, retry when the cluster is stable"
             )
         if not self.has_lost_cut:
-            shard.begin(self._new_scan_id(SCAN_ID_BITS))
+            shard.begin(self._new_scan_id(SCAN_ID_BITS), self._output)
             self._restarts += 1

@@ -16,6 +16,8 @@ from zkv.errors import UsageError
 
 SIGNATURE: Final = b"\x89zkv\r\n\x1a\n"
 """Modelled on PNG's: no text file starts with it, and a transfer that converts line endings corrupts it."""
+INCREMENT_SIGNATURE: Final = b"\x89zki\r\n\x1a\n"
+"""That of an increment (`zkv.data.increments`), whose blocks have the same header and checksum."""
 FORMAT: Final = 4
 LOWEST_FORMAT: Final = 1
 LOWEST_WITH_TUPLES: Final = 2
@@ -90,6 +92,8 @@ class Members(NamedTuple):
     """For each member, the generation in the header of its collection."""
     suffixes: list[bytes]
     values: list[Any]
+    versions: bytes = b""
+    """Packed; 0 for a member of an inline collection. The field is omitted unless the dump begins a chain."""
 
 
 def has_headers(values: Sequence[Any]) -> bool:
@@ -119,6 +123,8 @@ class Foot(NamedTuple):
     """Number of valid entries."""
     void: int
     """Number of entries in voided attempts."""
+    cut_date_ms: int = 0
+    """The writer's date just after the moment that the dump shows. The field is omitted unless it begins a chain."""
 
 
 Content = Head | Entries | Members | End | Foot
@@ -156,7 +162,7 @@ class BlockTracker:
             self.end(content)
         elif isinstance(content, Head):
             self.head(content)
-        elif content != self.foot():
+        elif content._replace(cut_date_ms=0) != self.foot():
             raise wire.Malformed("the totals are wrong")
 
     def head(self, head: Head) -> None:

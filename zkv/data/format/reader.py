@@ -20,6 +20,7 @@ from zkv.data.format.blocks import (
     FOOT,
     FORMAT,
     HEAD,
+    INCREMENT_SIGNATURE,
     LOWEST_FORMAT,
     LOWEST_WITH_TUPLES,
     MEMBERS,
@@ -58,25 +59,65 @@ class ByteSource(Protocol):
     def read(self, size: int, /) -> bytes: ...
 
 
-class Reader:
+class BlockReader:
+    """Reads the blocks that follow the `start` of a file, and verifies their checksums. Raises BadDump."""
+
+    noun = "dump"
+    """What errors call the file."""
+
+    def __init__(self, source: ByteSource, start: bytes) -> None:
+        self._source = source
+        self.offset = len(start)
+        """The number of bytes that have been read and verified."""
+        self.checksum = xxhash.xxh3_64_intdigest(start)
+        """That of the last block."""
+
+    def _read(self) -> tuple[int, bytes]:
+        """Read the next block, verify its checksum, and return its kind and body."""
+        offset = self.offset
+        head = self._source.read(BLOCK.size)
+        if not head:
+            raise BadDump(f"the {self.noun} is truncated: it ends at byte {offset}, without its footer", offset)
+        if len(head) < BLOCK.size:
+            raise _truncated(offset, self.noun)
+        kind, length, checksum = BLOCK.unpack(head)
+        if length > BODY_LIMIT_BYTES:
+            raise _damaged("the block", offset, self.noun)
+        body = self._source.read(length)
+        if len(body) < length:
+            raise _truncated(offset, self.noun)
+        self.checksum = checksum_of(self.checksum, kind, body)
+        if checksum != self.checksum:
+            if offset == START.size:  # the first checksum also covers the format version
+                raise _damaged("the head", len(SIGNATURE), self.noun)
+            raise _damaged("the block", offset, self.noun)
+        self.offset += BLOCK.size + length
+        return kind, body
+
+    def _check_end(self) -> None:
+        if self._source.read(1):
+            raise BadDump(f"unexpected data after the end of the {self.noun} at byte {self.offset}", self.offset)
+
+
+class Reader(BlockReader):
     """Iterates over the blocks of one dump. If the iteration finishes, the dump is complete and intact.
 
-    Raises BadDump. `offset` is the number of bytes that have been read and verified.
+    Raises BadDump. `start` is given if the caller has already read the first `START.size` bytes.
     """
 
-    def __init__(self, source: ByteSource) -> None:
-        self._source = source
-        self.offset = 0
-        start = source.read(START.size)
+    def __init__(self, source: ByteSource, start: bytes | None = None) -> None:
+        if start is None:
+            start = source.read(START.size)
+        super().__init__(source, start)
+        if start.startswith(INCREMENT_SIGNATURE):
+            raise BadDump("not a zkv dump but an increment, which needs its chain: use `zkv admin restore DIR`")
         if len(start) < START.size and SIGNATURE.startswith(start[: len(SIGNATURE)]):
             raise BadDump(f"not a zkv dump: the input has only {len(start)} bytes", len(start))
         if start.startswith(COMPRESSED_SIGNATURES):
             raise BadDump("not a zkv dump: the input is compressed, so decompress it first")
         if start[: len(SIGNATURE)] != SIGNATURE:
             raise BadDump("not a zkv dump: the signature is missing")
-        self._checksum = xxhash.xxh3_64_intdigest(start)
         self._format = _checked_format(START.unpack(start)[1], len(SIGNATURE))
-        self.offset = START.size
 
     def __iter__(self) -> Iterator[Block]:
         tracker = BlockTracker()
@@ -99,30 +140,7 @@ class Reader:
             except wire.UNPARSABLE as error:  # the checksum is valid, but no DumpWriter produced this block
                 raise BadDump(f"the block at byte {offset} is invalid: {error}", offset) from None
             yield Block(offset, content)
-        if self._source.read(1):
-            raise BadDump(f"unexpected data after the end of the dump at byte {self.offset}", self.offset)
-
-    def _read(self) -> tuple[int, bytes]:
-        """Read the next block, verify its checksum, and return its kind and body."""
-        offset = self.offset
-        head = self._source.read(BLOCK.size)
-        if not head:
-            raise BadDump(f"the dump is truncated: it ends at byte {offset}, without its footer", offset)
-        if len(head) < BLOCK.size:
-            raise _truncated(offset)
-        kind, length, checksum = BLOCK.unpack(head)
-        if length > BODY_LIMIT_BYTES:
-            raise _damaged("the block", offset)
-        body = self._source.read(length)
-        if len(body) < length:
-            raise _truncated(offset)
-        self._checksum = checksum_of(self._checksum, kind, body)
-        if checksum != self._checksum:
-            if offset == START.size:  # the first checksum also covers the format version
-                raise _damaged("the head", len(SIGNATURE))
-            raise _damaged("the block", offset)
-        self.offset += BLOCK.size + length
-        return kind, body
+        self._check_end()
 
 
 def _checked_format(version: Any, offset: int) -> int:
@@ -135,12 +153,12 @@ def _checked_format(version: Any, offset: int) -> int:
     return version
 
 
-def _damaged(what: str, offset: int) -> BadDump:
-    return BadDump(f"the dump is damaged: {what} at byte {offset} is corrupt", offset)
+def _damaged(what: str, offset: int, noun: str = "dump") -> BadDump:
+    return BadDump(f"the {noun} is damaged: {what} at byte {offset} is corrupt", offset)
 
 
-def _truncated(offset: int) -> BadDump:
-    return BadDump(f"the dump is truncated or damaged: it ends within the block at byte {offset}", offset)
+def _truncated(offset: int, noun: str) -> BadDump:
+    return BadDump(f"the {noun} is truncated or damaged: it ends within the block at byte {offset}", offset)
 
 
 def _parse_block(kind: int, fields: Any) -> Content:
@@ -187,7 +205,9 @@ def _check_columns(entries: Entries) -> None:
 
 
 def _check_members(members: Members) -> None:
-    if any(type(column) is not list or len(column) != len(members.values) for column in members[2:]):
+    if any(type(column) is not list or len(column) != len(members.values) for column in members[2:-1]):
+        raise wire.Malformed("the columns differ in length")
+    if type(members.versions) is not bytes or len(members.versions) not in (0, 8 * len(members.values)):
         raise wire.Malformed("the columns differ in length")
     _check_numbers([*members[:2], *members.generations])
     if not set(map(type, members.suffixes)) <= {bytes} or not set(map(type, members.values)) <= _WIRE_TYPES:

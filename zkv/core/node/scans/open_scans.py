@@ -132,6 +132,7 @@ class Scans:
             if scan is None:
                 return 0, retry_page
             scan.user = user
+            scan.since = fields.scan_since(scan_id)
         table = self._store.view(shard)
         cluster_ms = state.cluster_ms
         scan.used_ms = state.now_ms

@@ -11,7 +11,7 @@ gets no keys and the same cursor, and the client repeats it. This keeps a large 
 A *frozen* scan reads a snapshot of the shard and reports the snapshot's position. A client that sees the position
 change restarts the shard. The snapshot of a dump may be an earlier copy of the shard
 (`zkv.core.node.dumps.dump_barrier`). Only a frozen scan of all keys, or a dump's scan of a namespace, includes the
-members of collections.
+members of collections. The scan of an increment lists the entries up to a position without their values.
 
 Dumps and flushes can begin a shard again, and so need no cursor that outlives its scan. An `UnsortedScan` serves them.
 
@@ -34,7 +34,14 @@ from zkv.core.namespaces import ConfinedPrefix, hidden_from, is_same_prefix, is_
 from zkv.core.node.collections.dumped_members import DumpedMembers
 from zkv.core.node.dumps.dump_barrier import Snapshot
 from zkv.core.node.entries.sizes import size_of_all
-from zkv.core.node.entries.stored import StoredEntry, are_live, columns_of, count_inline_members
+from zkv.core.node.entries.stored import (
+    StoredEntry,
+    are_live,
+    columns_of,
+    count_inline_members,
+    pack_tombstones,
+    versions_of,
+)
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.contents import TableView
 from zkv.core.node.storage.selections import matching
@@ -106,6 +113,7 @@ class ShardScan:
         "mode",
         "position",
         "prefix",
+        "since",
         "used_ms",
         "user",
     )
@@ -120,6 +128,8 @@ class ShardScan:
         self.prefix = prefix
         self.used_ms = state.now_ms
         self.user: int | None = None
+        self.since = 0
+        """The client needs no values of the entries whose versions are at most this."""
         self._cursor = cursor
         self._overflow = state.storage.overflow
         frozen = mode == wire.SCAN_FROZEN
@@ -253,7 +263,7 @@ class ShardScan:
         """Return the keys of those rows that exist, and their entries."""
         _, keys, frozen = zip(*rows, strict=True)
         if frozen[0] is not None:  # the rows of a frozen scan hold their entries
-            return keys, frozen
+            return keys, without_values_up_to(self.since, frozen)
         entries = list(map(table.get, keys))
         exist = are_live(entries, cluster_ms)
         return list(compress(keys, exist)), list(compress(entries, exist))
@@ -322,9 +332,11 @@ class UnsortedScan(ShardScan):
                 is_full = True
         return keys, entries, self._tag << INDEX_BITS | first, cost
 
-    def _select(self, table: TableView, first: int, count: int, cluster_ms: int) -> tuple[list[Key], list[Any], int]:
+    def _select(
+        self, table: TableView, first: int, count: int, cluster_ms: int
+    ) -> tuple[list[Key], Sequence[Any], int]:
         """Return the keys and entries that the scan selects in a part of its copy, and the cost of that."""
-        entries: list[Any]
+        entries: Sequence[Any]
         keys, entries = self._copy.columns(first, count)
         cost = len(keys)
         if self.mode != wire.SCAN_FROZEN:
@@ -335,7 +347,7 @@ class UnsortedScan(ShardScan):
         if self.mode == wire.SCAN_FROZEN and (self._selects or any_special(keys)):
             chosen = [is_live and self._is_selected(key) for key, is_live in zip(keys, chosen, strict=True)]
         keys = list(compress(keys, chosen))
-        entries = list(compress(entries, chosen))
+        entries = without_values_up_to(self.since, list(compress(entries, chosen)))
         if self.lists_members:
             cost += count_inline_members(entries)
         return keys, entries, cost
@@ -356,6 +368,15 @@ def _frozen_selection(prefix: Any, *, is_dump: bool) -> Callable[[Key], bool] | 
     kind = type(prefix)
     hidden = hidden_from(prefix)
     return lambda key: type(key) is kind and key.startswith(prefix) and not key.startswith(hidden)
+
+
+def without_values_up_to(position: int, entries: Sequence[StoredEntry]) -> Sequence[StoredEntry]:
+    """Return the entries, of which those written up to `position` keep only their versions, and so need no disk."""
+    if not position:
+        return entries
+    versions = versions_of(entries)
+    rows = zip(entries, versions, pack_tombstones(versions), strict=True)
+    return [entry if version > position else without_value for entry, version, without_value in rows]
 
 
 def keys_per_slice(state: NodeState) -> int:
