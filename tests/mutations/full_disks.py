@@ -63,8 +63,8 @@ def rule_70_last_wal_excused(patch: Patch) -> None:
 def rule_70_last_wal_removed(patch: Patch) -> None:
     """The manager removes the last replica that logs in favour of a silent one that cannot."""
 
-    def survivors(shard: Any, members: Any, fresh: Any, drops: Any, backfilled: Any, without_wal: Any) -> Any:
-        return original(shard, members, fresh, drops, backfilled, frozenset())
+    def survivors(shard: Any, members: Any, fresh: Any, drops: Any, backfilled: Any, *_: Any) -> Any:
+        return original(shard, members, fresh, drops, backfilled, frozenset(), frozenset())
 
     original = patch.set(reconfigure, "survivors", survivors)
 

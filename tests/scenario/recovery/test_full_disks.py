@@ -248,6 +248,20 @@ def test_rule_70_dead_replica_with_the_last_wal_is_not_removed_in_favour_of_a_si
     assert cluster.get(cluster.writer, KEYS) == NEW | {KEYS[0]: None}
 
 
+@pytest.mark.parametrize("is_supervised", [False, True])
+def test_rule_70_last_wal_is_not_removed_in_favour_of_a_replica_that_has_just_stopped_too(is_supervised):
+    cluster, _ = with_excused_node()
+    cluster.supervised = False
+    cluster.crash_node("server1")
+    cluster.supervised = is_supervised
+    cluster.crash_node("server2")
+    cluster.advance(50.0 if is_supervised else 5.0)
+    cluster.start_node("server2")  # its predecessor is proven dead before server1 is suspected
+    cluster.advance(10_000.0)
+    assert cluster.served()
+    assert cluster.get(cluster.writer, KEYS) == NEW | {KEYS[0]: None}
+
+
 def test_rule_70_forced_drain_keeps_the_last_replica_that_logs():
     cluster, volume = with_excused_node()
     cluster.send_admin("drain", name="server2", force=True)

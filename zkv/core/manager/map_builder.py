@@ -146,6 +146,7 @@ class MapBuilder:
         if not may_have_failures and not reports.exhausted:
             return self._restore_from_disks(version)
         draining = (boot for boot, member in roster.members.items() if member.draining)
+        without_wal = state.disks.without_wal()
         changes = reconfigure(
             state.map,
             roster.members,
@@ -156,7 +157,8 @@ class MapBuilder:
             reports.backfilled,
             last_choice=roster.excluded.union(draining, state.disks.ranks, roster.stopping),
             exhausted=reports.exhausted,
-            without_wal=state.disks.without_wal(),
+            without_wal=without_wal,
+            unheard=roster.unheard_since_last_death(without_wal),
         )
         reports.exhausted.clear()
         self._postponed = changes.postponed

@@ -148,6 +148,8 @@ class Roster:
         self._unseen_drains: dict[int, _UnseenDrain] = {}
         self._retired: dict[int, None] = {}
         """Boot ids that must not join again because they were proven dead or drained, oldest first."""
+        self._last_death_ms = float("-inf")
+        """When a member was last proven dead, on the awake clock."""
         self._since_ms: dict[int, float] = {}
         """By member, when its state last changed on the awake clock."""
         self._returned_ms: dict[int, float] = {}
@@ -249,6 +251,10 @@ class Roster:
     def was_heard_after(self, boot: int, awake_ms: float) -> bool:
         """Return whether a frame from `boot` has arrived after a time on the awake clock."""
         return self._detector.was_heard_after(boot, awake_ms)
+
+    def unheard_since_last_death(self, boots: Iterable[int]) -> set[int]:
+        """Return those of `boots` that may have stopped together with the member that was last proven dead."""
+        return {boot for boot in boots if not self.was_heard_after(boot, self._last_death_ms)}
 
     def is_retired(self, boot: int) -> bool:
         """Return whether `boot` was proven dead or drained."""
@@ -362,6 +368,7 @@ class Roster:
                 del self._retired[next(iter(self._retired))]
         if member is None or member.state == DEAD:
             return
+        self._last_death_ms = self.awake_ms
         self._stop_watching(boot)
         self._log_departure("death", member, f"is dead: {evidence}", evidence)
         if self.formed:
