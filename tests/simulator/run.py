@@ -41,10 +41,11 @@ from tests.simulator.scan_watch_clients import Scanner, Watcher, start_watchers
 from tests.simulator.workload import READS, WRITES, SimulatedWorkload
 from zkv.core import operations
 from zkv.core.client.fast_path import MAX_FAST_VALUE_BYTES
+from zkv.core.disk_room import NOT_DURABLE
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.protocol.wire import SMALL_BYTES
 from zkv.core.settings import ClusterSettings
-from zkv.core.shardmap import DEAD, DOWN, shard_of
+from zkv.core.shardmap import DEAD, DOWN, Member, shard_of
 from zkv.core.transport.direct import DIRECT_BYTES
 
 FORM_MS: Final = 3000.0
@@ -616,11 +617,16 @@ class SimRun:
         shards = [
             number
             for number in state.losses.lost.since_ms
-            if not any(state.roster.members[boot].disk for boot in state.map.shards[number].replicas)
+            if all(self._could_not_log(state.roster.members[boot]) for boot in state.map.shards[number].replicas)
             and not self.has_lost_last_disk(number)
         ]
         if shards and all(node.alive and node.boot in state.liveness.fresh for node in sim.nodes.values()):
             sim.send_admin("adopt", shards=shards)
+
+    def _could_not_log(self, member: Member) -> bool:
+        """Return whether the map lists a member without a disk, or it has died before it could declare that."""
+        node = self.sim.by_boot[member.boot]
+        return not member.disk or (not node.alive and node.core.state.wal.disk.trouble in NOT_DURABLE)
 
     def has_lost_last_disk(self, shard: int) -> bool:
         """Return whether no replica of a shard has a complete WAL, and a disk of one of them has reported errors.
