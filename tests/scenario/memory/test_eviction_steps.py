@@ -75,6 +75,23 @@ def test_put_of_many_new_keys_waits_while_each_step_evicts_a_slice(limited_by):
     assert cluster.most_evicted <= SLICE
 
 
+def test_put_of_many_new_keys_does_not_spare_the_key_of_a_write_that_has_stopped_waiting():
+    cluster = CountingCluster(eviction="lru")
+    cluster.fill_cache("memory limit")
+    state = cluster.cores[0].state
+    limit_bytes = state.storage.limit_bytes
+    large = cluster.key(NAME)
+    assert cluster.put_all([large], bytes(int(0.87 * limit_bytes)))
+    assert state.counters["writes that wait for memory"]
+    cluster.advance(5000)
+    assert cluster.existing([large])
+    began_ms = cluster.clock.now_ms
+    rows = 2 * SLICE  # few enough bytes to be paced, but they fit only in place of the large key
+    assert len(cluster.write(NAME, rows, rows, value=bytes(limit_bytes // 1200))) == rows
+    assert cluster.clock.now_ms - began_ms < bulk_puts.MAX_WAIT_MS / 2
+    assert not cluster.existing([large])
+
+
 def test_put_evicts_for_itself_when_its_wait_ends(monkeypatch):
     monkeypatch.setattr(bulk_puts, "MAX_WAIT_MS", 0.0)
     cluster = CountingCluster()
