@@ -55,6 +55,7 @@ from zkv.core.protocol import cached_reads, collections, groups
 from zkv.core.transport import direct
 from zkv.core.units import UNITS
 from zkv.data import staging
+from zkv.data.backups import open_chain
 from zkv.data.backups import process as backup_process
 from zkv.data.csv import parsing as csv_parsing
 from zkv.data.dumping import barrier, snapshots
@@ -870,11 +871,13 @@ _CLUSTERS: Final = (
                 "The shards move.",
             ),
             Limit("`--backup-every`", seconds(backups.MAX_EVERY_S), _REFUSED),
+            Limit("the age of a chain of backups", seconds(backups.FULL_EVERY_S), "The next backup is a full dump."),
+            Limit("files in a chain of backups", count(open_chain.MAX_LINKS), "The next backup is a full dump."),
             Limit("the longest delay before a failed backup is tried again", seconds(backup_process.MAX_RETRY_S), ""),
             Limit(
                 "the time by which a backup may be late",
                 f"{percent(backup_reports.GRACE_FRACTION)} of the interval, but at least "
-                f"{seconds(backup_reports.MIN_GRACE_S)}, plus twice the time of the last backup",
+                f"{seconds(backup_reports.MIN_GRACE_S)}, plus twice the time of the last full dump",
                 "It is reported as overdue.",
             ),
             Limit(

@@ -24,13 +24,13 @@ spec:
         - name: backup
           image: zkv
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}, readOnlyRootFilesystem: true}
-          command: [zkv-admin, backup, --backup-dir=/backups/zkv, --backup-every=1h, --backup-keep=24]
+          command: [zkv-admin, backup, --backup-dir=/backups/zkv, --backup-every=1m]
           envFrom: [{configMapRef: {name: zkv}}]
           resources:
             requests: {cpu: 100m, memory: 256Mi}
           volumeMounts:
             - {name: backups, mountPath: /backups}
-            - {name: tmp, mountPath: /tmp}  # for `zkv admin load`
+            - {name: tmp, mountPath: /tmp}  # for `zkv admin restore` and `zkv admin load`
             - {name: secret, mountPath: /secret, readOnly: true}
       volumes:
         - {name: tmp, emptyDir: {}}
@@ -39,4 +39,4 @@ spec:
     - metadata: {name: backups}
       spec:
         accessModes: [ReadWriteOnce]
-        resources: {requests: {storage: 50Gi}}  # room for a few more dumps than --backup-keep
+        resources: {requests: {storage: 50Gi}}  # docs/operating/backup.md says how much room backups need

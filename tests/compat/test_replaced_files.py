@@ -125,8 +125,8 @@ def test_encrypted_cluster_and_its_backups_need_no_file_of_the_package(tmp_path_
         succeed("client", "put", "color", "green", ZKV_RUN_DIR=str(run_dir))
         succeed("admin", "drain", "server2", ZKV_RUN_DIR=str(run_dir))
         assert succeed("client", "get", "color", "--raw", ZKV_RUN_DIR=str(run_dir)) == "green"
-        known = set(backups.glob("*.zkv"))
-        eventually(lambda: set(backups.glob("*.zkv")) - known, "another backup")
+        known = set(backups.glob("zkv-*"))
+        eventually(lambda: set(backups.glob("zkv-*")) - known, "another backup")
     finally:
         succeed("launch", "stop", place)
     assert [path.name for path in run_dir.rglob("*.log") if "Error" in path.read_text()] == []

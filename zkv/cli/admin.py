@@ -8,6 +8,7 @@ from zkv import __version__
 from zkv.cli.commands import datadir, dump, load, nodes, shards, status
 from zkv.cli.commands.backup import backup
 from zkv.cli.commands.namespaces import namespace
+from zkv.cli.commands.points import points
 from zkv.cli.commands.reshard import reshard
 from zkv.cli.commands.restore import restore
 from zkv.cli.commands.secret import secret
@@ -30,7 +31,8 @@ Examples:
   zkv admin set --memory-limit 2GiB    change the memory limit of the running cluster
   zkv admin declare-dead server3       declare an unresponsive node permanently dead
   zkv admin dump backup.zkv            write all keys to a file that any cluster can load
-  zkv admin backup --backup-dir DIR    write a verified dump; --backup-every 1h repeats that
+  zkv admin backup --backup-dir DIR    write a verified backup; --backup-every 1m repeats that
+  zkv admin points DIR                 list the restore points in a directory of backups
   zkv admin restore DIR --to 10m       return the keys to what they were ten minutes ago
   zkv admin secret new cluster.secret  create a secret for authentication and encryption
   zkv admin user list                  show the users and their namespaces
@@ -59,6 +61,7 @@ for _command in (
     *dump.COMMANDS,
     *load.COMMANDS,
     backup,
+    points,
     restore,
     reshard,
     secret,

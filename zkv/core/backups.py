@@ -1,6 +1,6 @@
 """What the launcher, a backup process and the manager exchange about automatic backups.
 
-A *backup* is here a verified dump in a backup directory (`zkv.data.backups`), and not a replica of a shard.
+A *backup* is here a verified dump or increment in a directory (`zkv.data.backups`), and not a replica of a shard.
 """
 
 from __future__ import annotations
@@ -12,8 +12,11 @@ from typing import Any, Final, NamedTuple
 from zkv.core.protocol import wire
 from zkv.errors import SettingError
 
-DEFAULT_EVERY_S: Final = 3600.0
+DEFAULT_EVERY_S: Final = 60.0
+FULL_EVERY_S: Final = 3600.0
+"""A schedule makes a full dump at least this often. With a shorter interval, it makes increments in between."""
 DEFAULT_KEEP: Final = 24
+"""Number of backups that a schedule without increments keeps."""
 MIN_EVERY_S: Final = 0.1
 MAX_EVERY_S: Final = 366 * 86400.0
 LAUNCHER: Final = "launcher"
@@ -33,8 +36,8 @@ class BackupSchedule:
     directory: str
     every_s: float | None = DEFAULT_EVERY_S
     """None for a backup that is not expected to be repeated."""
-    keep: int | None = DEFAULT_KEEP
-    """None to remove no backup."""
+    keep: int | None = None
+    """The number of restore points to keep, if the user has chosen one."""
 
     def __post_init__(self) -> None:
         every_s = self.every_s
@@ -46,6 +49,23 @@ class BackupSchedule:
         if keep is not None and not (type(keep) is int and keep >= 1):
             raise SettingError(f"backup_keep must be a whole number of at least 1, not {keep!r}")
 
+    @property
+    def is_manual(self) -> bool:
+        """Whether its backups belong to no schedule, so that none is removed."""
+        return self.every_s is None and self.keep is None
+
+    @property
+    def is_incremental(self) -> bool:
+        """Whether it makes increments between its full dumps."""
+        return self.every_s is not None and self.every_s < FULL_EVERY_S
+
+    @property
+    def kept_count(self) -> int | None:
+        """The number of restore points to keep, or None for those of the last day and a few older ones."""
+        if self.keep is None and not self.is_incremental:
+            return DEFAULT_KEEP
+        return self.keep
+
 
 class GoodBackup(NamedTuple):
     """A backup that was verified."""
@@ -55,6 +75,7 @@ class GoodBackup(NamedTuple):
     """The cluster time at which its dump began. It has every write that was acknowledged before."""
     keys: int
     bytes: int
+    """The size of its restore point as a full dump."""
     duration_s: float = 0.0
     """How long it took to write and verify; 0 if another process wrote it."""
 

@@ -230,7 +230,9 @@ class BackupService(Service):
     def _command(self) -> tuple[Sequence[str], Sequence[int]]:
         schedule = self._schedule
         flags = [f"--name={LAUNCHER}", f"--secret={self._secret_file}", f"--backup-dir={schedule.directory}"]
-        flags += [f"--backup-every={schedule.every_s}", f"--backup-keep={schedule.keep}"]
+        flags.append(f"--backup-every={schedule.every_s}")
+        if schedule.keep is not None:
+            flags.append(f"--backup-keep={schedule.keep}")
         return python_command("zkv.cli.admin", "backup", *flags), ()
 
     def status(self) -> dict[str, object]:

@@ -39,8 +39,8 @@ def _lines(schedule: Mapping[str, Any]) -> Iterator[str]:
         others = f", like {counted(earlier, 'earlier backup')}," if earlier else ""
         yield (
             f"the cluster has LOST DATA or shrunk since the backup {schedule['newest_protected']}, which{others} "
-            "stays until you delete it: see what is missing with `zkv admin load FILE --dry-run`, and load only those "
-            "keys with --key, --prefix or --if-absent"
+            "stays until you delete its mark, FILE.protected: see what is missing with `zkv admin load FILE "
+            "--dry-run`, and load only those keys with --key, --prefix or --if-absent"
         )
     if schedule["foreign"]:
         yield f"{directory} also holds {counted(schedule['foreign'], 'backup')} of other clusters; none is removed"

@@ -119,7 +119,7 @@ def serves_redis_clients(cluster):
 
 def makes_backup(count):
     return lambda cluster: eventually(
-        lambda: len(list(cluster.run_dir.parent.glob("backups/*.zkv"))) >= count, "the backups are made"
+        lambda: len(list(cluster.run_dir.parent.glob("backups/zkv-*"))) >= count, "the backups are made"
     )
 
 

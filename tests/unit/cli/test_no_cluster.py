@@ -21,6 +21,7 @@ NEED_NO_CLUSTER = (
     "scratch",
     "completion",
     "manager",
+    "admin points",
     "admin verify",
     "admin recover",
     "admin secret",

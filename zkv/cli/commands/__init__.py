@@ -17,11 +17,13 @@ zkv admin:
     restore_source   which point it restores
     restore_steps    its checks and its writes
     restore_report   what it shows before it asks
+    points           points
     reshard          reshard dump, load
     secret           secret new, client, text, add, switch, retire
     users            user add, list, show, grant, revoke, export, remove; secret shared
     namespaces       namespace list, set
     datadir          verify, recover
+    verify_backups   its check of increments and directories of backups
 
 zkv client:
     client/          the commands for keys

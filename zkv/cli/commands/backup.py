@@ -1,4 +1,4 @@
-"""`zkv admin backup`: write verified dumps into a directory, once or at an interval, and remove old ones."""
+"""`zkv admin backup`: write verified backups into a directory, once or at an interval, and remove old ones."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from zkv.cli.common.partial_work import print_result
 from zkv.cli.common.server_command import ServerCommand
 from zkv.cli.common.signals import exit_on_signal
 from zkv.cli.common.unused_settings import log_unused_settings
-from zkv.core.backups import DEFAULT_KEEP, MANUAL, BackupSchedule
+from zkv.core.backups import INCREMENT_SUFFIX, MANUAL, BackupSchedule
 from zkv.runtime.files.places import expand_home
 from zkv.runtime.health.check import HEALTHY, SILENCE_S
 from zkv.runtime.health.report import REPORT_MS, HealthReporter
@@ -33,18 +33,22 @@ if TYPE_CHECKING:
     from zkv.data.backups.process import BackupProcess
 
 EPILOG: Final = """\
-Each backup is a dump of all namespaces, which `zkv admin load` restores. It gets its name only after it was read back
-and verified, and only then are old backups of the same schedule removed. A schedule is identified by its --name, or
-without that option by its interval. Other files, the backups of other clusters, manual backups and protected backups
-are never removed. The last backup before a loss of shards, or of half of the data, is protected.
-`zkv status` shows the age of the last good backup, and any failure.
+Each backup is a restore point of all namespaces, which `zkv admin restore` and `zkv admin load` restore. At an
+interval below an hour, most backups are increments, which store only what has changed since the one before. A full
+dump is written about every hour, and whenever the increments outweigh the last one.
+
+A backup gets its name only after it was read back and verified, and only then are old backups of the same schedule
+removed. A schedule is identified by its --name, or without that option by its interval. Other files, the backups of
+other clusters, manual backups, protected backups, and the files that a kept point needs are never removed. The last
+backup before a loss of shards, or of half of the data, is protected. `zkv status` shows the age of the last good
+backup, and any failure.
 
 With --backup-every, the command runs until it is stopped, and repeats a backup that has failed. Otherwise it makes one
 backup, and exits with status 3 if that fails. If the cluster has a secret, the command needs the member secret.
 
 Examples:
 
-  zkv admin backup --backup-dir /srv/backups --backup-every 1h --backup-keep 24
+  zkv admin backup --backup-dir /srv/backups --backup-every 1m          keep each minute of the last day
   zkv admin backup --backup-dir /srv/backups                            make a manual backup, which stays
   zkv admin backup --backup-dir /srv/backups --backup-every 1d --once   in a daily cron job
   zkv admin backup --forget                                             after backups were ended on purpose
@@ -60,7 +64,7 @@ class _BackupCommand(ServerCommand):
 
 
 @click.command(cls=_BackupCommand, context_settings=CONTEXT, epilog=EPILOG)
-@backup_options(default_every="make one backup", default_keep=f"{DEFAULT_KEEP} with --backup-every, otherwise all")
+@backup_options(default_every="make one backup")
 @click.option("--once", is_flag=True, help="Make one backup now. --backup-every then says when the next is expected.")
 @click.option(
     "--forget", is_flag=True, help="Make no backup, and remove the schedules that no longer run from the status."
@@ -80,14 +84,14 @@ def backup(
     timeout: float,
     json_: bool,
 ) -> None:
-    """Write verified dumps into a directory, and remove old ones."""
+    """Write verified backups into a directory, and remove old ones."""
     if forget:
         _forget(name, manager, timeout, json_)
         return
     if backup_dir is None:
         raise click.UsageError("name the directory for the backups with --backup-dir")
-    keep = backup_keep or (None if backup_every is None else DEFAULT_KEEP)
-    schedule = BackupSchedule(os.path.abspath(expand_home(backup_dir)) if backup_dir else "", backup_every, keep)
+    directory = os.path.abspath(expand_home(backup_dir)) if backup_dir else ""
+    schedule = BackupSchedule(directory, backup_every, backup_keep)
     managers = resolve_manager(manager)
 
     from zkv.data.backups.process import BackupProcess
@@ -131,12 +135,15 @@ def _run_once(process: BackupProcess, schedule: BackupSchedule, json_: bool) -> 
     if json_:
         sizes: dict[str, float | None] = {"keys": None, "bytes": None, "seconds": None}
         if good:
-            sizes = {"keys": good.keys, "bytes": good.bytes, "seconds": good.duration_s}
+            sizes = {"keys": good.keys, "bytes": process.stored_bytes, "seconds": good.duration_s}
         print_result(as_json({"file": file, **sizes, "removed": process.removed, "error": report.error or None}))
     elif good:
         removed = f"{counted(len(process.removed), 'old backup')} removed"
-        rest = "it stays until you delete it" if schedule.keep is None else removed
-        print_result(f"{counted(good.keys, 'key')} ({byte_count(good.bytes)}) dumped to {file} and verified; {rest}")
+        rest = "it stays until you delete it" if schedule.is_manual else removed
+        stored = byte_count(process.stored_bytes)
+        if good.file.endswith(INCREMENT_SUFFIX):
+            stored += " of changes"
+        print_result(f"{counted(good.keys, 'key')} ({stored}) dumped to {file} and verified; {rest}")
     if report.error:
         message = report.error if good else f"the backup failed, and no older one was removed: {report.error}"
         raise CommandFailure(message, EXIT_UNAVAILABLE)

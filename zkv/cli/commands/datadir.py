@@ -23,14 +23,19 @@ _json_option: Final = click.option("--json", "json_", is_flag=True, help="Print 
     cls=Command,
     context_settings=CONTEXT,
     epilog="""\
-PATH is a dump file, a run directory, a cluster's data directory or the directory of one node. The command verifies
-every checksum, and looks for missing and truncated files. A copy that was not taken after a clean stop is a fault.
-For a cluster, it also checks that every shard has a complete replica. For a dump, it prints the date and the
-namespaces. It contacts no cluster.
+PATH is a dump, an increment, a directory of backups, a run directory, a cluster's data directory or the directory of
+one node. The command verifies every checksum, and looks for missing and truncated files. It contacts no cluster.
+
+For a dump, it prints the date and the namespaces. For an increment, it also checks every file that the increment
+needs, and for a directory of backups, all restore points. It names the first faulty file of each chain.
+
+A copy of a data directory that was not taken after a clean stop is a fault. For a cluster, the command also checks
+that every shard has a complete replica.
 
 Examples:
 
   zkv admin verify backup.zkv
+  zkv admin verify /srv/backups
   zkv admin verify /backups/data --json
 
 Exit status: 0 no fault was found; 1 a fault was found; 2 PATH does not exist or is a directory without zkv data.
@@ -39,11 +44,17 @@ Exit status: 0 no fault was found; 1 a fault was found; 2 PATH does not exist or
 @click.argument("path", type=_PATH)
 @_json_option
 def verify(path: Path, json_: bool) -> None:
-    """Check a dump or a data directory offline, read-only."""
-    result = _check_directory(path) if path.is_dir() else _check_dump(path)
-    lines = _describe(result)
-    if result["faults"] and result["kind"] != "dump":
-        lines += _advice(result)
+    """Check backups or a data directory offline, read-only."""
+    from zkv.cli.commands.verify_backups import check_points, points_at
+
+    points = points_at(path)
+    if points:
+        result, lines = check_points(path, points)
+    else:
+        result = _check_directory(path) if path.is_dir() else _check_dump(path)
+        lines = _describe(result)
+        if result["faults"] and result["kind"] != "dump":
+            lines += _advice(result)
     echo(as_json(result) if json_ else "\n".join(lines))
     if result["faults"]:
         raise click.exceptions.Exit(EXIT_FAULTS)

@@ -17,6 +17,9 @@ from zkv.cli.common.options import CONTEXT, Command, UserPath, yes_option
     cls=Command,
     context_settings=CONTEXT,
     epilog="""\
+FILE is a dump, or an increment in its directory of backups. An increment stands for all keys at its restore point,
+which are first written to a temporary file.
+
 The whole file is verified first, and nothing is loaded from a damaged or truncated one. Input from a pipe is
 spooled to a temporary file for this. Keys and values are also checked against the cluster's size limits, quotas and
 memory limit before the first write. Each key is replaced whole or stays as it was, even if the load fails. A node

@@ -6,6 +6,7 @@ A step may take long, and the user may hesitate, so each step that needs the tim
 from __future__ import annotations
 
 import os
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -34,6 +35,7 @@ from zkv.cli.common.loads import (
 from zkv.cli.common.options import EXIT_CONDITION, CommandFailure
 from zkv.cli.common.output import echo
 from zkv.client import Client
+from zkv.data.backups.points import point_of_increment, write_dump
 from zkv.data.dump_source.checks import check_limits, count
 from zkv.data.dump_source.preview import Preview, preview
 from zkv.data.dump_source.selection import Selection
@@ -91,8 +93,13 @@ def run_load(options: LoadOptions, selection: Selection) -> None:
 
 
 def _open(stack: ExitStack, options: LoadOptions) -> DumpSource:
-    """Open and verify the dump, which `stack` closes. Raises UsageError."""
+    """Open and verify the dump, or the restore point of an increment, which `stack` closes. Raises UsageError."""
     stream = open_input(stack, options.file)
+    point = point_of_increment(options.file)
+    if point is not None:
+        stream = stack.enter_context(tempfile.TemporaryFile(prefix="zkv-load-"))  # noqa: SIM115 - the stack closes it
+        write_dump(point, stream)
+        stream.seek(0)
     with progress_bar("checked", options.json_) as bar:
         return open_verified(
             stack,

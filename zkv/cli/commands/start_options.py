@@ -13,7 +13,7 @@ from zkv.cli.common.backup_options import backup_options
 from zkv.cli.common.launcher_context import run_dir_option
 from zkv.cli.common.options import UserPath, setting_options
 from zkv.cli.common.times import Time
-from zkv.core.backups import DEFAULT_EVERY_S, DEFAULT_KEEP
+from zkv.core.backups import DEFAULT_EVERY_S
 from zkv.core.durations import exact_duration
 from zkv.core.locations import GATEWAY_NAMESPACE
 from zkv.core.settings import SECRET_ENV, ClusterSettings
@@ -69,7 +69,7 @@ Examples:
   zkv start --shard-map launch/shardmaps/three.json                 place the shards as the file says
   zkv start --web --allow-faults                                    serve a web page that can inject faults
   zkv start --gateway                                               also serve Redis clients
-  zkv start --backup-dir backups --backup-every 1h                  keep the last 24 hourly backups
+  zkv start --backup-dir backups                                    make a backup every minute
   zkv start --restore --run-dir copy --port 0                       start from a copy of a run directory
   zkv start --bind 0.0.0.0                                          serve other machines and containers
   zkv start --on-loss reset --loss-grace 5                          recreate lost shards, for a cache
@@ -345,7 +345,7 @@ _OPTIONS: Final[tuple[Callable[[Any], Any], ...]] = (
         help="Like --gateway, with this value for its --hold. With never, Redis clients get errors during an outage "
         "instead of waiting for its end.  [default: always]",
     ),
-    backup_options(default_every=exact_duration(DEFAULT_EVERY_S), default_keep=str(DEFAULT_KEEP)),
+    backup_options(default_every=exact_duration(DEFAULT_EVERY_S)),
     click.option("--no-backup", is_flag=True, help="Turn off the --backup-dir of the last start."),
     remote_options,
     run_dir_option,

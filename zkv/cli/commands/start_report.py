@@ -134,8 +134,10 @@ def print_ready(
     backup = spec.backup
     if backup is not None:
         every = exact_duration(backup.every_s or 0)
-        kept = "one is" if backup.keep == 1 else f"{backup.keep} are"
-        lines.append(f"A backup is written to {backup.directory} every {every}, and the last {kept} kept.")
+        kept = "the last one is" if backup.kept_count == 1 else f"the last {backup.kept_count} are"
+        if backup.kept_count is None:
+            kept = "all of the last day and a few older ones are"
+        lines.append(f"A backup is written to {backup.directory} every {every}, and {kept} kept.")
     if spec.remote is None and any(directory.path.glob("s*/plan.json")):
         lines.append("Note: this is a local cluster. To start the earlier remote cluster of this directory, pass --on.")
     try:

@@ -8,24 +8,25 @@ from typing import Any
 import click
 
 from zkv.cli.common.times import Time
+from zkv.core.backups import DEFAULT_KEEP
 
 
-def backup_options(*, default_every: str, default_keep: str) -> Callable[[Any], Any]:
-    """Return a decorator that adds the options. The arguments describe the defaults; an omitted option is None."""
+def backup_options(*, default_every: str) -> Callable[[Any], Any]:
+    """Return a decorator that adds the options. `default_every` describes that default; an omitted option is None."""
     options = (
         click.option(
             "--backup-dir",
             metavar="DIR",
             envvar="ZKV_BACKUP_DIR",
             show_envvar=True,
-            help="Write verified dumps of all keys into this directory.",
+            help="Write verified backups of all keys into this directory.",
         ),
         click.option(
             "--backup-every",
             type=Time(min=0, finite=True),
             envvar="ZKV_BACKUP_EVERY",
             show_envvar=True,
-            help=f"Time between two backups, such as 90s, 15m, 1h or 1d.  [default: {default_every}]",
+            help=f"Time between two backups, such as 5s, 1m, 1h or 1d.  [default: {default_every}]",
         ),
         click.option(
             "--backup-keep",
@@ -33,7 +34,10 @@ def backup_options(*, default_every: str, default_keep: str) -> Callable[[Any], 
             metavar="N",
             envvar="ZKV_BACKUP_KEEP",
             show_envvar=True,
-            help=f"Number of backups to keep. Older ones are removed after a good backup.  [default: {default_keep}]",
+            help=(
+                "Number of restore points to keep.  [default: all of the last day and a few older ones, or "
+                f"{DEFAULT_KEEP} at an interval of an hour or more]"
+            ),
         ),
     )
 

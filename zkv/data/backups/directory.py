@@ -17,15 +17,18 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 
+from zkv.core.backups import BackupSchedule
 from zkv.data.atomic_file import AtomicFile
-from zkv.data.backups.file_names import Backup, name_of, parse_name, utc_of
-from zkv.data.backups.retention import scheduled, to_protect
+from zkv.data.backups.file_names import Backup, parse_name
+from zkv.data.backups.history import History
+from zkv.data.backups.retention import to_protect
 from zkv.data.format import Sink
-from zkv.data.format.summary import DumpSummary, verify
+from zkv.data.increments.links import Link, verify_link
 from zkv.runtime.clock import now_s
 from zkv.runtime.files.atomic import sync_path
 from zkv.runtime.files.disk_watchdog import DiskTimer
 from zkv.runtime.files.lock import open_locked
+from zkv.runtime.randomness import SYSTEM_RANDOM
 
 LOCK_FILE: Final = ".zkv-backup.lock"
 UNVERIFIED_FILE: Final = ".zkv-backup.unverified"
@@ -33,6 +36,10 @@ PROTECTED_SUFFIX: Final = ".protected"
 """Is appended to the name of a backup to name its mark."""
 LOCK_POLL_S: Final = 0.02
 """Interval at which a lock that is held is tried again. A schedule with a short interval leaves only short gaps."""
+ALWAYS_LISTED: Final = 200
+RELIST_S: Final = 60.0
+"""A directory with more backups of a schedule than `ALWAYS_LISTED` is listed again after this time."""
+_TOKEN_BYTES: Final = 16
 
 
 class Written(NamedTuple):
@@ -44,11 +51,10 @@ class Written(NamedTuple):
 
 
 class Added(NamedTuple):
-    """A backup that has just got its name."""
+    """A backup that has just got its name, and the result of its verification."""
 
     backup: Backup
-    date_ms: int
-    summary: DumpSummary
+    link: Link
 
 
 class _TimedFile:
@@ -75,6 +81,11 @@ class BackupDirectory:
         self.path = Path(path)
         self._timer = timer or DiskTimer()
         self._has_existed = False
+        self._lock_fd: int | None = None
+        self._token = b""
+        """The content of the lock file, which changes with each new backup, when this process last held the lock."""
+        self._history: History | None = None
+        self._listed_s = 0.0
 
     @contextmanager
     def locked(self, wait_s: float = 0.0) -> Iterator[None]:
@@ -86,10 +97,16 @@ class BackupDirectory:
             if not self._has_existed:
                 self.path.mkdir(0o700, parents=True, exist_ok=True)
                 self._has_existed = True
-        fd = self._lock(now_s() + wait_s)
+        fd = self._lock_fd = self._lock(now_s() + wait_s)
         try:
+            with self._timer:
+                token = os.pread(fd, _TOKEN_BYTES, 0)
+            if token != self._token:
+                self._token = token
+                self._history = None
             yield
         finally:
+            self._lock_fd = None
             os.close(fd)
 
     def _lock(self, deadline_s: float) -> int:
@@ -109,36 +126,60 @@ class BackupDirectory:
         found = filter(None, map(parse_name, names))
         return sorted(backup._replace(is_protected=backup.name + PROTECTED_SUFFIX in names) for backup in found)
 
-    def add(self, write: Callable[[Sink], Written], schedule: str) -> Added:
+    def history(self, cluster: int, schedule: str) -> History:
+        """Return what the directory has of one schedule.
+
+        The listing of a large directory is reused for `RELIST_S`, so that the work for one backup does not grow with
+        the number of files. Under the lock it lacks no backup, but it may have one that an operator has deleted.
+        """
+        known = self._history
+        is_current = known and len(known.own) > ALWAYS_LISTED and now_s() < self._listed_s + RELIST_S
+        if not (known and is_current and (known.cluster, known.schedule) == (cluster, schedule)):
+            self._listed_s = now_s()
+            known = self._history = History(self.backups(), cluster, schedule)
+        return known
+
+    def add(
+        self,
+        write: Callable[[Sink], Written],
+        schedule: str,
+        policy: BackupSchedule | None = None,
+        after: int | None = None,
+    ) -> Added:
         """Add a backup and return it, and protect the last one before a loss. The caller must hold the lock.
 
-        `write` writes a dump. `schedule` is "" for a manual backup. Raises the errors
-        of `write`, and BadDump.
+        `write` writes a dump, or an increment of the backup with the number `after`. `schedule` is the id of the
+        schedule `policy`, or "" for a manual backup. Raises the errors of `write`, and BadDump.
         """
         unverified = self.path / UNVERIFIED_FILE
         try:
             lineage, date_ms = self._write(unverified, write)
-            summary = self.verify(UNVERIFIED_FILE)
-            backups = self.backups()
-            cluster = summary.head.cluster
-            number = 1 + max((backup.number for backup in backups), default=0)
-            utc = utc_of(date_ms, is_link=False)
-            name = name_of(number, utc, cluster, lineage, summary.keys, summary.data_bytes, schedule)
-            new = parse_name(name)
-            assert new is not None
+            link = self.verify(UNVERIFIED_FILE)._replace(date_ms=date_ms)
+            history = self.history(link.head.cluster, schedule)
+            is_link = policy is not None and policy.is_incremental
+            new = history.next_backup(link, lineage, is_link=is_link, parent=None if link.parent is None else after)
+            keeps_day = policy is not None and policy.kept_count is None
             with self._timer:
+                if schedule:
+                    self._protect(to_protect(history.own, new, keeps_day=keeps_day))
                 with suppress(OSError):  # `zkv.data.backups.points` then rounds the date up
                     os.utime(unverified, ns=(date_ms * 10**6, date_ms * 10**6))
-                if schedule:
-                    self._protect(to_protect(scheduled(backups, cluster, schedule), new))
-                unverified.rename(self.path / name)
+                self._change_token()
+                unverified.rename(self.path / new.name)
         except BaseException:
             with self._timer, suppress(OSError):
                 unverified.unlink()
             raise
+        history.append(new)
         with self._timer:
             sync_path(self.path)  # otherwise a power failure could undo the rename, but not the removals that follow
-        return Added(new, date_ms, summary)
+        return Added(new, link)
+
+    def _change_token(self) -> None:
+        """Tell the next holder of the lock that a backup was added. The directory's time may be coarse or cached."""
+        assert self._lock_fd is not None
+        self._token = SYSTEM_RANDOM.randbytes(_TOKEN_BYTES)
+        os.pwrite(self._lock_fd, self._token, 0)
 
     def _write(self, path: Path, write: Callable[[Sink], Written]) -> Written:
         with ExitStack() as stack:
@@ -151,23 +192,33 @@ class BackupDirectory:
         return written
 
     def _protect(self, backups: list[Backup]) -> None:
-        """Mark backups as protected, and remove the marks of those that an operator has deleted."""
         for backup in backups:
+            self._history = None
             os.close(os.open(self.path / (backup.name + PROTECTED_SUFFIX), os.O_CREAT | os.O_NOFOLLOW, 0o600))
             sync_path(self.path)
-        for mark in self.path.glob(f"*{PROTECTED_SUFFIX}"):
-            if parse_name(mark.stem) and not mark.with_suffix("").exists():
-                mark.unlink(missing_ok=True)
 
-    def verify(self, name: str) -> DumpSummary:
-        """Read a dump to its end, from the disk if the system can bypass its cache. Raises BadDump."""
+    def remove_stray_marks(self) -> None:
+        """Remove the marks of the protected backups that an operator has deleted. The caller must hold the lock."""
+        with self._timer:
+            for mark in self.path.glob(f"*{PROTECTED_SUFFIX}"):
+                if parse_name(mark.stem) and not mark.with_suffix("").exists():
+                    mark.unlink(missing_ok=True)
+
+    def stat(self, backup: Backup) -> os.stat_result:
+        """Return the size and the times of a backup's file."""
+        with self._timer:
+            return (self.path / backup.name).stat()
+
+    def verify(self, name: str) -> Link:
+        """Read a dump or an increment to its end, from the disk if the system can bypass its cache. Raises BadDump."""
         with open(self.path / name, "rb") as file:
             if hasattr(os, "posix_fadvise"):
                 with suppress(OSError):
                     os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-            return verify(_TimedFile(file, self._timer))
+            return verify_link(_TimedFile(file, self._timer))
 
     def remove(self, backup: Backup) -> None:
         """Remove a backup. The caller must hold the lock."""
+        self._history = None
         with self._timer:
             (self.path / backup.name).unlink(missing_ok=True)

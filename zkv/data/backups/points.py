@@ -10,15 +10,15 @@ chain lacks a file is still listed, so that a restore fails with the reason inst
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from zkv.data.backups.directory import BackupDirectory
-from zkv.data.backups.file_names import Backup
+from zkv.data.backups.file_names import Backup, parse_name
 from zkv.data.format import BadDump, Sink
+from zkv.data.increments.chains import flatten
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,16 +54,19 @@ class RestorePoint:
         return self.directory / self.backup.name
 
     @property
+    def links(self) -> list[RestorePoint]:
+        """The points of its chain that are in the directory, from the oldest to itself."""
+        links = [self]
+        while links[-1].parent is not None:
+            links.append(links[-1].parent)
+        return links[::-1]
+
+    @property
     def files(self) -> list[Path]:
         """The files of its chain, from the full dump to its own. Raises BadDump if one is missing."""
         if self.missing is not None:
-            raise BadDump(f"{self.path} needs the backup number {self.missing:06}, which is not in its directory")
-        files = []
-        link: RestorePoint | None = self
-        while link is not None:
-            files.append(link.path)
-            link = link.parent
-        return files[::-1]
+            raise BadDump(f"the backup zkv-{self.missing:06}-* is missing, and {self.path} needs it")
+        return [link.path for link in self.links]
 
 
 def restore_points(directory: str | os.PathLike[str]) -> list[RestorePoint]:
@@ -82,6 +85,17 @@ def restore_points(directory: str | os.PathLike[str]) -> list[RestorePoint]:
         if backup.is_link:
             links[backup.cluster, backup.schedule, backup.number] = point
     return points
+
+
+def point_of_increment(file: str | os.PathLike[str]) -> RestorePoint | None:
+    """Return the point of a file that has the name of an increment, and otherwise None. Raises OSError."""
+    path = Path(file)
+    if path.is_symlink():
+        path = path.resolve()
+    backup = parse_name(path.name)
+    if backup is None or backup.is_full:
+        return None
+    return next((point for point in restore_points(path.parent) if point.backup.name == path.name), None)
 
 
 def _date_of(directory: Path, backup: Backup) -> int:
@@ -103,6 +117,4 @@ def last_before(points: Iterable[RestorePoint], date_ms: int) -> RestorePoint | 
 
 def write_dump(point: RestorePoint, sink: Sink) -> None:
     """Write a point as an ordinary dump. Raises BadDump, which names a faulty file, and OSError."""
-    (path,) = point.files
-    with path.open("rb") as file:
-        shutil.copyfileobj(file, sink)
+    flatten(point.files, sink)

@@ -4,7 +4,7 @@ Invariant: backups are removed only by the process that has just verified a newe
 the directory's lock since before it began that one. So a failed attempt removes nothing.
 
 The next backup is due one interval after the start of the schedule's newest good one, whichever process wrote it.
-Restarts therefore neither postpone backups nor add any, and two processes of one schedule share the work. Ages are
+Restarts therefore add no backups, and a second process of one schedule stands in for the first. Ages are
 measured in cluster time and waits on the boot clock, so setting a wall clock has no effect.
 """
 
@@ -12,19 +12,22 @@ from __future__ import annotations
 
 import errno
 import logging
-import time
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from zkv.core.backups import TEXT_LIMIT, BackupReport, BackupSchedule, GoodBackup
 from zkv.core.dates import is_notable
 from zkv.core.text import one_line
-from zkv.data.backups.directory import BackupDirectory
+from zkv.data.backups.directory import BackupDirectory, Written
 from zkv.data.backups.file_names import Backup, schedule_id
+from zkv.data.backups.history import History
 from zkv.data.backups.naming import DefaultName
+from zkv.data.backups.open_chain import OpenChain
 from zkv.data.backups.retention import removable, scheduled
 from zkv.data.backups.source import ClusterSource
-from zkv.data.format import BadDump
+from zkv.data.format import BadDump, Sink
+from zkv.data.increments.links import Link
 from zkv.errors import AccessDenied, ManagerUnreachable, ZkvError
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.clock import now_s
@@ -40,12 +43,17 @@ REPORT_S: Final = 10.0
 FIRST_RETRY_S: Final = 5.0
 MAX_RETRY_S: Final = 600.0
 """The delay after a failure doubles up to this limit, or up to the interval if that is shorter."""
+DISK_REST_FACTOR: Final = 10
+"""After a failure of the disk, the delay may exceed the interval, up to so many times the duration of the attempt."""
+STANDBY_S: Final = 2.0
+"""How much longer a process waits if another one made the last increment, which need not read the chain to go on."""
 POLL_S: Final = 0.2
-"""Interval at which a cluster that is starting, or a lock that is held, is checked again."""
+"""How long a report waits for a manager that is not listening."""
+_MAKE_ROOM: Final = "make room, for example by deleting the oldest backups, and keep fewer with --backup-keep"
 _ADVICE: Final = {
     errno.ENOENT: "create the directory again, or mount its disk",
-    errno.ENOSPC: "make room for one more backup than you keep",
-    errno.EDQUOT: "make room for one more backup than you keep",
+    errno.ENOSPC: _MAKE_ROOM,
+    errno.EDQUOT: _MAKE_ROOM,
     errno.EACCES: "let the account of the backup process write to it",
 }
 
@@ -69,10 +77,11 @@ class BackupProcess:
         """
         self._schedule = schedule
         given_name = name if is_named else None
-        self._id = "" if schedule.keep is None else schedule_id(given_name, schedule.every_s)
+        self._id = "" if schedule.is_manual else schedule_id(given_name, schedule.every_s)
         self.watchdog = DiskWatchdog(log, f"the backups in {schedule.directory}", "backups wait for it")
         """Logs that the directory's disk hangs. A caller that has a log starts and closes it."""
         self._directory = BackupDirectory(schedule.directory, self.watchdog.background)
+        self._chain = OpenChain(self._directory, self._every_s, log.warning)
         self._find_manager = find_manager
         self._timeout_s = timeout_s
         self._cluster = 0
@@ -81,8 +90,12 @@ class BackupProcess:
         self._default_name = None if is_named or schedule.every_s is None else DefaultName(self.report, self._files)
         self.removed: list[str] = []
         """The backups that the last attempt removed."""
+        self.stored_bytes = 0
+        """The size of the file that this process has last written."""
         self._checked: Backup | None = None
         """The newest backup that this process has written or read."""
+        self._is_standby = False
+        """Whether another process has written that backup."""
         self._due_s = 0.0
         self._retry_s = FIRST_RETRY_S
         self.report_trouble = ""
@@ -91,12 +104,8 @@ class BackupProcess:
     def run_once(self) -> None:
         """Make a backup now, and report it. `report.error` says whether that has failed."""
         self._send_report()  # a secret that is not a member's might dump only some namespaces, and is refused here
-        deadline_s = now_s() + self._timeout_s
-        while not self._attempt(only_if_due=False):
-            if now_s() >= deadline_s:
-                self._fail(f"another process is still writing a backup to {self._directory.path}: try again later")
-                break
-            time.sleep(POLL_S)
+        if not self._attempt(only_if_due=False):
+            self._fail(f"another process is still writing a backup to {self._directory.path}: try again later")
         self._send_report()
 
     def step(self) -> float:
@@ -117,26 +126,33 @@ class BackupProcess:
     def _attempt(self, *, only_if_due: bool) -> bool:
         """Try to make a backup, and record the outcome. Return False if another process holds the directory."""
         self.removed = []
+        lock_wait_s = 0.0 if only_if_due else self._timeout_s
+        started_s = now_s()
         try:
             manager = self._find_manager()
-            with AdminLink(manager, self._timeout_s) as link, self._directory.locked():
+            with AdminLink(manager, self._timeout_s) as link, self._directory.locked(lock_wait_s):
                 source = ClusterSource(manager, link, self._timeout_s)
                 self._set_cluster(source.cluster)
                 started_s = now_s()
                 if not (only_if_due and self._postpone(source.now.cluster_ms, started_s)):
-                    self._add_backup(source, started_s)
-                    self._remove_old_backups()
+                    had_failed = bool(self.report.error)
+                    backup = self._add_backup(source, started_s)
+                    # A day of points is too many to examine after each increment.
+                    if backup.is_full or had_failed or self._schedule.kept_count is not None:
+                        self._remove_old_backups()
         except BlockingIOError:
             return False
         except AccessDenied:
             raise
         except BadDump as error:
-            self._fail(f"the new dump did not pass verification, so check the disk of {self._directory.path}: {error}")
+            why = f"the new backup did not pass verification, so check the disk of {self._directory.path}: {error}"
+            self._fail(why, rest_s=DISK_REST_FACTOR * (now_s() - started_s))
         except ZkvError as error:
             self._fail(str(error))
         except OSError as error:
             advice = _ADVICE.get(error.errno or 0, "check the directory and its disk")
-            self._fail(f"cannot write to {self._directory.path} ({error.strerror or error}): {advice}")
+            why = f"cannot write to {self._directory.path} ({error.strerror or error}): {advice}"
+            self._fail(why, rest_s=DISK_REST_FACTOR * (now_s() - started_s))
         return True
 
     def _set_cluster(self, cluster: int) -> None:
@@ -149,7 +165,7 @@ class BackupProcess:
 
     def _postpone(self, cluster_ms: int, then_s: float) -> bool:
         """Return whether a good backup is recent enough at `cluster_ms`, and if so, set the time of the next one."""
-        own = scheduled(self._directory.backups(), self._cluster, self._id)
+        own = self._history().own
         if not own or (own[-1] != self._checked and not self._adopt(own[-1])):
             return False
         good = self.report.good
@@ -157,55 +173,85 @@ class BackupProcess:
             return False
         # A backup seems to be from the future if the whole cluster was restarted under a clock that was set back.
         age_s = (cluster_ms - good.started_ms) / 1000
-        if not 0 <= age_s < self._every_s:
+        wait_s = self._every_s
+        if self._is_standby and self._schedule.is_incremental:
+            wait_s += min(STANDBY_S, self._every_s)
+        if not 0 <= age_s < wait_s:
             return False
-        self._due_s = then_s + self._every_s - age_s
+        self._due_s = then_s + wait_s - age_s
         return True
 
     def _adopt(self, backup: Backup) -> bool:
         """Verify a backup that another process has written, and return whether it is good."""
         self._checked = backup
+        self._is_standby = True
         try:
-            summary = self._directory.verify(backup.name)
+            link = self._directory.verify(backup.name)
         except (BadDump, OSError) as error:
             log.warning("the newest backup, %s, cannot be used, so a new one is made: %s", backup.name, error)
             return False
-        self._succeed(GoodBackup(backup.name, summary.head.cluster_ms, summary.keys, summary.bytes))
+        self._succeed(_good_backup(backup, link))
         return True
 
-    def _add_backup(self, source: ClusterSource, started_s: float) -> None:
-        if is_notable(source.now.offset_s):
+    def _add_backup(self, source: ClusterSource, started_s: float) -> Backup:
+        own = self._history().own
+        baseline = None
+        write: Callable[[Sink], Written] = source.write_dump
+        if self._schedule.is_incremental:
+            baseline = self._chain.baseline(own, source.lineage, source.now.date_ms)
+            write = partial(source.write_link, baseline=baseline)
+        if baseline is None and is_notable(source.now.offset_s):
             log.warning(describe_saved_offset(source.now.offset_s))
-        backup, _, summary = self._directory.add(source.write, self._id)
+        backup, link = self._directory.add(write, self._id, self._schedule, own[-1].number if baseline else None)
+        if source.next_baseline is not None:
+            self._chain.extend(backup, source.next_baseline)
         duration_s = round(now_s() - started_s, 3)
+        # At a short interval, a line for each increment would displace everything else from the log.
+        level = logging.INFO if backup.is_full or self.report.error else logging.DEBUG
+        size = f"{counted(backup.keys, 'key')}, {byte_count(link.bytes)}"
+        log.log(level, "wrote and verified %s: %s in %.1f s", self._directory.path / backup.name, size, duration_s)
         self._checked = backup
+        self._is_standby = False
         self._due_s = started_s + self._every_s
-        self._succeed(GoodBackup(backup.name, summary.head.cluster_ms, backup.keys, summary.bytes, duration_s))
-        size = f"{counted(backup.keys, 'key')}, {byte_count(summary.bytes)}"
-        log.info("wrote and verified %s: %s in %.1f s", self._directory.path / backup.name, size, duration_s)
+        self.stored_bytes = link.bytes
+        self._succeed(_good_backup(backup, link, duration_s))
+        return backup
 
     def _remove_old_backups(self) -> None:
-        if self._schedule.keep is None:
+        if self._schedule.is_manual:
             return
+        self._directory.remove_stray_marks()
         own = scheduled(self._directory.backups(), self._cluster, self._id)
-        for backup in removable(own, self._schedule.keep):
+        needed = set()  # by a file that could not be removed
+        for backup in removable(own, self._schedule):
+            if backup.is_link and backup.number in needed:
+                needed.add(backup.parent)
+                continue
             try:
                 self._directory.remove(backup)
             except OSError as error:
+                needed.add(backup.parent)
                 self._fail(f"the new backup is good, but {backup.name} cannot be removed: {error.strerror}")
             else:
                 self.removed.append(backup.name)
-                log.info("removed %s", backup.name)
+                log.log(logging.INFO if backup.is_full else logging.DEBUG, "removed %s", backup.name)
+
+    def _history(self) -> History:
+        return self._directory.history(self._cluster, self._id)
 
     def _succeed(self, good: GoodBackup) -> None:
         self.report = self.report._replace(good=good, error="")
         self._retry_s = FIRST_RETRY_S
 
-    def _fail(self, why: str) -> None:
-        self.report = self.report._replace(error=one_line(why)[:TEXT_LIMIT])
-        self._due_s = max(self._due_s, now_s() + min(self._retry_s, self._every_s))  # later if only a removal failed
+    def _fail(self, why: str, *, rest_s: float = 0.0) -> None:
+        """Record a failure. `rest_s` keeps dumps that fail at their end from running without a pause."""
+        error = one_line(why)[:TEXT_LIMIT]
+        if error != self.report.error or not self._schedule.is_incremental:
+            log.error("the backup failed: %s", why)
+        self.report = self.report._replace(error=error)
+        delay_s = min(self._retry_s, max(self._every_s, rest_s))
+        self._due_s = max(self._due_s, now_s() + delay_s)  # later if only a removal failed
         self._retry_s = min(MAX_RETRY_S, 2 * self._retry_s)
-        log.error("the backup failed: %s", why)
 
     # --- reporting ----------------------------------------------------------------------------------------------------
 
@@ -231,6 +277,8 @@ class BackupProcess:
     def _files(self) -> set[str]:
         """Return the names of this schedule's backups, or none if the directory cannot be read."""
         try:
+            if self._cluster:
+                return self._history().names
             return {backup.name for backup in self._directory.backups() if backup.schedule == self._id}
         except OSError:
             return set()
@@ -241,19 +289,21 @@ class BackupProcess:
         if good is None:
             return
         try:
-            backups = self._directory.backups()
+            history = self._history()
         except OSError:  # the next attempt reports it
-            backups = None
-        if not self.report.error and all(backup.name != good.file for backup in backups or ()):
+            history = None
+        if not self.report.error and not (history and good.file in history.names):
             self._due_s = 0.0
-        if backups is None or self._schedule.keep is None:
+        if history is None or self._schedule.is_manual:
             return
-        spared = [backup for backup in scheduled(backups, self._cluster, self._id) if backup.is_protected]
-        newest = spared[-1].name if spared else ""
+        newest = history.protected[-1].name if history.protected else ""
         if newest > self.report.newest_protected:
             path = self._directory.path / newest
-            log.warning(
-                "the cluster has lost data or shrunk since the backup %s, which stays until you delete it", path
-            )
-        foreign = sum(backup.cluster != self._cluster for backup in backups)
-        self.report = self.report._replace(protected=len(spared), newest_protected=newest, foreign=foreign)
+            log.warning("the cluster has lost data or shrunk since the backup %s, which is now protected", path)
+        protected = len(history.protected)
+        self.report = self.report._replace(protected=protected, newest_protected=newest, foreign=history.foreign)
+
+
+def _good_backup(backup: Backup, link: Link, duration_s: float = 0.0) -> GoodBackup:
+    size = link.bytes if backup.is_full else link.data_bytes
+    return GoodBackup(backup.name, link.head.cluster_ms, link.keys, size, duration_s)

@@ -1,19 +1,32 @@
-"""Decides which backups are protected or may be removed. This module is pure.
+"""Decides which backups of one schedule are protected, and which may be removed. This module is pure.
 
-When a new backup shows that data may have been lost, the last one before the loss becomes *protected*, so that backups
-of the damaged cluster cannot displace it.
+A schedule keeps either a given number of restore points, or else those of the last day and a few older full dumps. When
+a new backup shows that data may have been lost, the last one before the loss becomes *protected*, so that backups of
+the damaged cluster cannot displace it.
 
-Invariant: a protected backup is never removed. Later growth does not end the protection, because the new data may be
-other data. Their number has no limit: if they fill the disk, the next backup fails, and removes nothing.
+Invariants:
+
+- A link that a kept point needs is never removed. An increment is removed before its parent, so a crash between two
+  removals leaves only whole chains.
+- A date alone never removes a backup. Each rule keeps a number of backups, which a jump of the clock cannot lower.
+- A protected backup is never removed. Later growth does not end the protection, because the new data may be other data.
+  Their number has no limit: if they fill the disk, the next backup fails, and removes nothing.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise, takewhile
+from math import ceil
 from typing import Final
 
+from zkv.core.backups import FULL_EVERY_S, BackupSchedule
 from zkv.data.backups.file_names import Backup
 
+DAY_MS: Final = 86_400_000
+DAILY_DUMPS: Final = 7
+WEEKLY_DUMPS: Final = 4
+"""Before the last day, the first full dump is kept of so many days, and of so many weeks, that have one."""
 LOSS_FACTOR: Final = 2
 DECLINE_FACTOR: Final = 1.01
 """A smaller difference between two backups is taken for the usual fluctuation."""
@@ -26,20 +39,50 @@ def scheduled(backups: Sequence[Backup], cluster: int, schedule: str) -> list[Ba
     return [backup for backup in found if is_alone or backup.schedule == schedule]
 
 
-def to_protect(backups: Sequence[Backup], new: Backup) -> list[Backup]:
+# --- protection -------------------------------------------------------------------------------------------------------
+
+
+def to_protect(backups: Sequence[Backup], new: Backup, *, keeps_day: bool = False) -> list[Backup]:
     """Return those of one schedule's sorted backups that become protected when `new` is added.
 
     The last one does if shards were reset since, or if it has more than `LOSS_FACTOR` times the data of `new`. A loss
     can also span backups, as when one is made during a flush. So the start of an unbroken decline is compared too.
+
+    `keeps_day` says that the schedule keeps all points of the last day. It then protects only one of the losses within
+    an hour that are alike, because a queue that fills and empties would otherwise protect a backup every few minutes.
     """
     if not backups:
         return []
-    start = _start_of_decline(backups, new)
-    last = backups[-1]
-    found = {backup for backup in (start, last) if _exceeds(backup, new, LOSS_FACTOR)}
-    if last.lineage != new.lineage:
-        found.add(last)
+    found = _before_loss(backups, new)
+    if new.is_link and new.is_full:
+        found |= _before_slow_loss(backups, new)
+    if keeps_day:
+        found = {backup for backup in found if not _has_protected_peer(backups, backup, new)}
+    if backups[-1].lineage != new.lineage:
+        found.add(backups[-1])
     return sorted(backup for backup in found if not backup.is_protected)
+
+
+def _before_loss(backups: Sequence[Backup], new: Backup) -> set[Backup]:
+    candidates = (_start_of_decline(backups, new), *backups[-1:])
+    return {backup for backup in candidates if _exceeds(backup, new, LOSS_FACTOR)}
+
+
+def _before_slow_loss(backups: Sequence[Backup], new: Backup) -> set[Backup]:
+    """Compare only the full dumps, which shows a decline that is too slow to be seen between two increments."""
+    found = set()
+    for dump in _before_loss([backup for backup in backups if backup.is_full], new):
+        since = [*backups[backups.index(dump) :], new]
+        was_sudden = any(_exceeds(earlier, later, LOSS_FACTOR) for earlier, later in pairwise(since))
+        if not was_sudden and not any(backup.is_protected for backup in since):
+            found.add(dump)
+    return found
+
+
+def _has_protected_peer(backups: Sequence[Backup], backup: Backup, new: Backup) -> bool:
+    """Return whether a protected backup of the last hour has about as much data as `backup`, or more."""
+    recent = takewhile(lambda other: 0 <= new.date_ms - other.date_ms < 1000 * FULL_EVERY_S, reversed(backups))
+    return any(other.is_protected and not _exceeds(backup, other, LOSS_FACTOR) for other in recent)
 
 
 def _start_of_decline(backups: Sequence[Backup], new: Backup) -> Backup:
@@ -60,11 +103,55 @@ def _exceeds(backup: Backup, other: Backup, factor: float) -> bool:
     return backup.keys > factor * other.keys or backup.data_bytes > factor * other.data_bytes
 
 
-def removable(backups: Sequence[Backup], keep: int) -> list[Backup]:
-    """Return those of one schedule's sorted backups that are neither among the newest `keep` nor protected.
+# --- removal ----------------------------------------------------------------------------------------------------------
+
+
+def removable(backups: Sequence[Backup], schedule: BackupSchedule) -> list[Backup]:
+    """Return those of one schedule's sorted backups that no kept point needs, in the order in which to remove them.
 
     A new backup displaces at most one of an unknown schedule, which may be another one that has not run again yet.
     """
-    assert keep >= 1
-    old = [backup for backup in backups[:-keep] if not backup.is_protected]
-    return [backup for backup in old if not backup.schedule][:1] + [backup for backup in old if backup.schedule]
+    if not backups or schedule.is_manual:
+        return []
+    if schedule.kept_count is None:
+        kept = _of_last_day(backups, schedule.every_s or 0)
+        older_dumps = [backup for backup in backups if backup.is_full and backup not in kept]
+        kept |= _first_of_periods(older_dumps, DAY_MS, DAILY_DUMPS)
+        kept |= _first_of_periods(older_dumps, 7 * DAY_MS, WEEKLY_DUMPS)
+    else:
+        kept = _newest(backups, schedule.kept_count)
+    needed: set[int | None] = set()
+    old = []
+    for backup in reversed(backups):
+        if backup in kept or backup.is_protected or (backup.is_link and backup.number in needed):
+            needed.add(backup.parent)
+        else:
+            old.append(backup)
+    return [backup for backup in old if not backup.schedule][-1:] + [backup for backup in old if backup.schedule]
+
+
+def _newest(backups: Sequence[Backup], count: int) -> set[Backup]:
+    """Return the newest backups, as many as it takes to have `count` whose chains lack no link."""
+    whole = []
+    whole_links = set()
+    for index, backup in enumerate(backups):
+        if backup.is_full or backup.parent in whole_links:
+            whole.append(index)
+            if backup.is_link:
+                whole_links.add(backup.number)
+    return set(backups[whole[-count] :] if len(whole) >= count else backups)
+
+
+def _of_last_day(backups: Sequence[Backup], every_s: float) -> set[Backup]:
+    """Return as many of the newest backups as the schedule makes in a day, and any others with a date in that day."""
+    start_ms = backups[-1].date_ms - DAY_MS
+    by_date = {backup for backup in backups if backup.date_ms >= start_ms}
+    return by_date | _newest(backups, 1 + ceil(DAY_MS / 1000 / every_s))
+
+
+def _first_of_periods(dumps: Sequence[Backup], period_ms: int, count: int) -> set[Backup]:
+    """Return the first dump of each of the last `count` periods that have one."""
+    firsts: dict[int, Backup] = {}
+    for dump in dumps:
+        firsts.setdefault(dump.date_ms // period_ms, dump)
+    return set(list(firsts.values())[-count:])

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import time
 import zlib
-from typing import Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from zkv.client import Client
 from zkv.core.dates import TimeAndDate
-from zkv.data.backups.directory import BackupDirectory, Written
-from zkv.data.backups.points import RestorePoint
-from zkv.data.dumping.cluster import dump
+from zkv.data.backups.directory import Written
+from zkv.data.dumping.cluster import Dumped, dump
 from zkv.data.format import Sink
+from zkv.data.increments.baseline import Baseline
+from zkv.data.increments.making import back_up
 from zkv.errors import Unavailable
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.clock import now_s
@@ -38,17 +40,37 @@ class ClusterSource:
         self.now = TimeAndDate(cluster_ms, wall_us() // 1000)
         self.cluster = int(status["cluster"], 16)
         self._lost_shards: int = status["lost_shards"]
+        self.lineage = self._read_lineage(status)
+        self.next_baseline: Baseline | None = None
+        """The baseline for the next increment, once `write_link` has returned."""
 
-    def write(self, sink: Sink) -> Written:
-        """Write a dump of all namespaces."""
+    def write_dump(self, sink: Sink) -> Written:
+        """Write a dump of all namespaces that stands alone. Unlike a link, it needs no memory for the keys."""
+        cut_dates_ms: dict[int, int] = {}
+
+        def note_date(progress: Dumped) -> None:
+            cut_dates_ms.setdefault(progress.restarts, wall_us() // 1000 + 1)  # each new cut restarts a snapshot
+
+        with self._client() as kv:
+            done = dump(kv, sink, cluster_ms=self.now.cluster_ms, date_ms=self.now.date_ms, show=note_date)
+        return Written(self._read_lineage(self._link.status()), cut_dates_ms[done.restarts])
+
+    def write_link(self, sink: Sink, baseline: Baseline | None) -> Written:
+        """Write the increment after `baseline`, or else a dump of all namespaces that begins a chain."""
+        with self._client() as kv:
+            self.next_baseline = back_up(kv, sink, baseline, cluster_ms=self.now.cluster_ms, date_ms=self.now.date_ms)
+        link = self.next_baseline.link
+        lineage = self._read_lineage(self._link.status())
+        if link.parent is not None and lineage != self.lineage:
+            raise Unavailable("shards were reset or adopted during the backup, so the next one is a full dump")
+        return Written(lineage, link.date_ms)
+
+    def _client(self) -> Client:
         if self._lost_shards:
             raise Unavailable(f"a backup would lack {counted(self._lost_shards, 'lost shard')}: see `zkv status`")
-        with Client(self._manager, timeout_s=self._timeout_s) as kv:
-            dump(kv, sink, cluster_ms=self.now.cluster_ms, date_ms=self.now.date_ms)
-        date_ms = wall_us() // 1000 + 1
-        return Written(self.lineage(), date_ms)
+        return Client(self._manager, timeout_s=self._timeout_s)
 
-    def lineage(self) -> int:
+    def _read_lineage(self, status: Mapping[str, Any]) -> int:
         """Return a number that changes whenever a shard is reset or adopted.
 
         The map records resets, but only the event log records an adoption. If a restarted manager no longer has that
@@ -58,14 +80,4 @@ class ClusterSource:
         if shard_map.cluster != self.cluster:
             raise Unavailable("another cluster has replaced the one that was being dumped")
         epochs = [shard.created_epoch for shard in shard_map.shards]
-        return zlib.crc32(str(epochs).encode(), self._link.status().get("adopted_ms", 0) % 2**32)
-
-
-def add_manual_backup(directory: BackupDirectory, manager: str, timeout_s: float) -> RestorePoint:
-    """Add a verified full dump of all namespaces, which no schedule removes. Raises ZkvError and OSError.
-
-    The caller must hold the directory's lock, and have the member secret, because a user's dump may be partial.
-    """
-    with AdminLink(manager, timeout_s) as link:
-        added = directory.add(ClusterSource(manager, link, timeout_s).write, "")
-    return RestorePoint(directory.path, added.backup, added.date_ms)
+        return zlib.crc32(str(epochs).encode(), status.get("adopted_ms", 0) % 2**32)

@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from zkv.core.backups import BackupSchedule
+from zkv.core.backups import DEFAULT_KEEP, BackupSchedule
 from zkv.core.durations import exact_duration
 from zkv.errors import SettingError
 from zkv.runtime.files.places import expand_home
@@ -50,6 +50,9 @@ def resume_backups(given: BackupOptions, last: BackupSchedule | None, *, is_copy
         if not path:
             raise SettingError(f"backup_dir must name a directory, not {given.directory!r}")
         changes["directory"] = os.path.abspath(expand_home(path))
+    if last is not None and last.keep == DEFAULT_KEEP and given.every_s not in (None, last.every_s):
+        # A plan may have recorded this number as a default. At a short interval, it would cover only minutes.
+        last = replace(last, keep=None)
     schedule = BackupSchedule(**changes) if last is None else replace(last, **changes)
     if given.directory is not None:  # an inherited directory that fails must not keep the cluster from starting
         _check_writable(Path(schedule.directory))
@@ -58,11 +61,13 @@ def resume_backups(given: BackupOptions, last: BackupSchedule | None, *, is_copy
 
 
 def _flags(schedule: BackupSchedule) -> dict[str, str]:
-    return {
+    flags = {
         "directory": f"--backup-dir {shlex.quote(schedule.directory)}",
         "every_s": f"--backup-every {exact_duration(schedule.every_s or 0)}",
-        "keep": f"--backup-keep {schedule.keep}",
     }
+    if schedule.keep is not None:
+        flags["keep"] = f"--backup-keep {schedule.keep}"
+    return flags
 
 
 def _check_writable(directory: Path) -> None:

@@ -12,7 +12,7 @@ _METRICS: Final = (
     ("age_seconds", "age_s", "Time since the start of the last good backup."),
     ("interval_seconds", "every_s", "Intended time between two backups."),
     ("keys", "keys", "Keys in the last good backup."),
-    ("size_bytes", "bytes", "Size of the last good backup."),
+    ("size_bytes", "bytes", "Size of the last good backup as a full dump."),
     ("failed", "failed", "1 if the last attempt to make a backup failed."),
     ("overdue", "overdue", "1 if a backup should have been completed by now."),
     ("protected_files", "protected", "Backups that are not removed, because the cluster has lost data since."),

@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from zkv.core.backups import BackupSchedule
 from zkv.data.backups.directory import BackupDirectory, Written
 from zkv.data.backups.file_names import name_of, parse_name, schedule_id
 from zkv.data.backups.retention import removable, scheduled, to_protect
@@ -16,14 +17,18 @@ def backup(number, keys, *, lineage=0, size=1000):
     return parse_name(name_of(number, "20261229T095200Z", 7, lineage, keys, size, HOURLY))
 
 
+def keeping(count):
+    return BackupSchedule("/backups", 3600, count)
+
+
 def rotate(backups, keep):
     """Add the backups one by one to a directory, and return what it holds at the end."""
     held = []
     for new in backups:
         marked = to_protect(held, new)
         held = [old._replace(is_protected=old.is_protected or old in marked) for old in held] + [new]
-        assert not any(old.is_protected for old in removable(held, keep))
-        held = [old for old in held if old not in removable(held, keep)]
+        assert not any(old.is_protected for old in removable(held, keeping(keep)))
+        held = [old for old in held if old not in removable(held, keeping(keep))]
     return held
 
 
@@ -78,8 +83,9 @@ def test_abandoned_attempts_of_a_dump_do_not_count_as_data(tmp_path):
         return Written(0, 1)
 
     directory = BackupDirectory(str(tmp_path))
-    *_, inflated = directory.add(lambda sink: write(sink, 4), HOURLY)
-    *_, plain = directory.add(lambda sink: write(sink, 1), HOURLY)
+    with directory.locked():
+        _, inflated = directory.add(lambda sink: write(sink, 4), HOURLY)
+        _, plain = directory.add(lambda sink: write(sink, 1), HOURLY)
     assert inflated.bytes > 3 * plain.bytes
     assert [(each.data_bytes, each.is_protected) for each in directory.backups()] == [(plain.bytes, False)] * 2
 
@@ -109,5 +115,9 @@ def test_newest_backups_stay_and_older_ones_only_if_they_are_protected(counts, k
 def test_backups_of_release_0_4_are_displaced_one_by_one_and_only_by_a_sole_schedule():
     old = [parse_name(backup(number, 5).name.replace(f"-{HOURLY}", "")) for number in range(3)]
     hourly, daily = backup(3, 5), backup(4, 5)._replace(schedule=DAILY)
-    assert [removable(scheduled([*old, hourly], 7, HOURLY), keep) for keep in (1, 3, 4)] == [old[:1], old[:1], []]
+    assert [removable(scheduled([*old, hourly], 7, HOURLY), keeping(keep)) for keep in (1, 3, 4)] == [
+        old[:1],
+        old[:1],
+        [],
+    ]
     assert scheduled([*old, hourly, daily], 7, HOURLY) == [hourly]

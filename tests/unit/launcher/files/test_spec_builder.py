@@ -182,8 +182,8 @@ def test_only_a_given_setting_is_a_change_of_a_running_cluster(given, changes):
     assert spec.changes(previous | {"nodes": 4})
 
 
-def store_backups(run_dir):
-    spec = replace(store_cluster(run_dir), backup=BackupSchedule(str(run_dir / "backups"), 900.0, 7))
+def store_backups(run_dir, every_s=900.0, keep=7):
+    spec = replace(store_cluster(run_dir), backup=BackupSchedule(str(run_dir / "backups"), every_s, keep))
     for path, content in spec_files(spec, {}, formed=True).items():
         path.write_bytes(content.data)
     return spec.backup
@@ -195,6 +195,18 @@ def test_each_option_of_backups_is_inherited_until_they_are_turned_off(tmp_path)
     assert spec_of_command(tmp_path, "--backup-keep 3").backup == replace(stored, keep=3)
     assert spec_of_command(tmp_path, "--backup-dir other").backup == replace(stored, directory=str(tmp_path / "other"))
     assert spec_of_command(tmp_path, "--no-backup").backup is None
+
+
+def test_new_schedule_makes_a_backup_a_minute_and_keeps_a_day(tmp_path):
+    backup = spec_of_command(tmp_path, "--backup-dir b").backup
+    assert (backup.every_s, backup.is_incremental, backup.kept_count) == (60, True, None)
+
+
+def test_stored_hourly_schedule_stays_and_does_not_limit_a_shorter_interval_to_24_points(tmp_path):
+    stored = store_backups(tmp_path, 3600.0, 24)
+    assert spec_of_command(tmp_path, "").backup == spec_of_command(tmp_path, "--backup-every 1h").backup == stored
+    options = "--backup-every 1m", "--backup-every 1d", "--backup-every 1m --backup-keep 24"
+    assert [spec_of_command(tmp_path, each).backup.kept_count for each in options] == [None, 24, 24]
 
 
 def test_unusable_backup_directory_stops_a_start_only_if_it_was_given(tmp_path):

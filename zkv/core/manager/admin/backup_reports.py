@@ -8,9 +8,10 @@ time, which does not follow the jumps of a wall clock (SAFETY 28).
 from __future__ import annotations
 
 from collections.abc import Iterable
+from math import inf
 from typing import Any, Final
 
-from zkv.core.backups import BackupReport
+from zkv.core.backups import INCREMENT_SUFFIX, BackupReport
 from zkv.core.manager.effects import StoredBackup
 from zkv.core.manager.event_log import EventLog
 
@@ -18,6 +19,8 @@ SCHEDULES_KEPT: Final = 16
 """Maximum number of schedules. A further one replaces the one that has been silent for longest."""
 _NO_LIMIT: Final = 2**31 - 1
 """Protected backups have no limit, but a client of cluster version 7 reads one from the status."""
+STORE_EVERY_MS: Final = 30_000
+"""A schedule with a shorter interval has only one good backup in each such period stored. It is less than the grace."""
 MIN_GRACE_S: Final = 60.0
 GRACE_FRACTION: Final = 0.25
 """The part of the interval by which a backup may be late before it is overdue, if that exceeds `MIN_GRACE_S`."""
@@ -52,10 +55,14 @@ class BackupReports:
         old = known.report
         if report.good is None:  # the process has just started, or cannot read the directory
             report = old._replace(every_s=report.every_s, error=report.error or old.error)
+        elif old.good and report.good.file.endswith(INCREMENT_SUFFIX):
+            # The next backup may be a full dump again, and must be allowed the time that the last one took.
+            duration_s = max(report.good.duration_s, old.good.duration_s)
+            report = report._replace(good=report.good._replace(duration_s=duration_s))
         self._by_name[report.name] = known._replace(report=report)
         if len(self._by_name) > SCHEDULES_KEPT:
             del self._by_name[next(iter(self._by_name))]
-        if report != old:
+        if report != old and not _is_routine(old, report):
             self._has_changed = True
             self._log_change(old, report)
 
@@ -69,7 +76,7 @@ class BackupReports:
             self._log.add("backup", text, directory=directory, file=new.good.file)
         if new.newest_protected > old.newest_protected:  # the names sort by age
             backup = f"{new.newest_protected} in {directory}"
-            text = f"the cluster has lost data or shrunk since the backup {backup}, which stays until you delete it"
+            text = f"the cluster has lost data or shrunk since the backup {backup}, which is now protected"
             self._log.add("backup", text, directory=directory, file=new.newest_protected)
 
     def forget(self, name: str | None) -> list[str]:
@@ -89,6 +96,14 @@ class BackupReports:
 def _is_working(report: BackupReport) -> bool:
     """Return whether a schedule has a good backup, and its last attempt has not failed."""
     return report.good is not None and not report.error
+
+
+def _is_routine(old: BackupReport, new: BackupReport) -> bool:
+    """Return whether a report only names the next good backup, so soon after the last that it need not be stored."""
+    if old.good is None or new.good is None or new._replace(good=old.good) != old:
+        return False
+    is_frequent = 1000 * (new.every_s or inf) < STORE_EVERY_MS
+    return is_frequent and new.good.started_ms // STORE_EVERY_MS == old.good.started_ms // STORE_EVERY_MS
 
 
 def _describe(entry: StoredBackup, cluster_ms: int) -> dict[str, Any]:

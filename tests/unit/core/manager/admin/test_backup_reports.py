@@ -56,6 +56,28 @@ def test_repeated_report_is_neither_stored_nor_logged_again():
     assert [event.kind for event in harness.events if "backup" in event.kind] == ["backup", "backup_failed", "backup"]
 
 
+def frequent(file, started_ms, duration_s):
+    return STARTED._replace(every_s=5.0, good=GoodBackup(file, started_ms, 12, 2048, duration_s))
+
+
+def test_backups_every_five_seconds_are_all_shown_but_stored_twice_a_minute():
+    harness = ManagerHarness()
+    stored = []
+    for number in range(13):
+        effects = send(harness, frequent(f"{number}.zkv-increment", 5000 * number, 0.1))
+        assert shown(harness)[0]["file"] == f"{number}.zkv-increment"
+        stored += [number for effect in effects if isinstance(effect, Persist)]
+    assert stored == [0, 6, 12]
+
+
+def test_increments_are_not_overdue_while_a_full_dump_takes_as_long_as_the_last():
+    reports = BackupReports((), EventLog(()))
+    reports.record(frequent("1.zkv", 0, 300.0), 0)
+    for number in (2, 3):
+        reports.record(frequent(f"{number}.zkv-increment", HOUR_MS, 0.1), HOUR_MS)
+    assert [reports.status(HOUR_MS + 1000 * age_s)[0]["overdue"] for age_s in (665, 666)] == [False, True]
+
+
 def test_restarted_process_erases_neither_the_last_good_backup_nor_the_failure():
     harness = ManagerHarness()
     send(harness, GOOD._replace(error="disk full"))
