@@ -287,6 +287,12 @@ def _submit_all_operations(cluster: FuzzedCluster, client: ClientProcess, keys: 
         (operations.TTL, keys, None, {}),
         (operations.DELETE, keys[:3], None, {}),
         (operations.SCAN, [""] * len(shards), [4 | wire.SCAN_ENTRIES] * len(shards), of_shards),
+        (
+            operations.SCAN,
+            [""] * len(shards),
+            [wire.pack_u64([wire.FOR_DUMP | wire.SCAN_FROZEN, 1])] * len(shards),
+            of_shards,
+        ),
         (operations.SURVEY, [""], [wire.pack_u16(shards)], {"operands": [wire.SCAN_KEYS], "shards": shards[:1]}),
         (operations.WATCH, [""] * len(shards), None, of_shards),
     ]

@@ -6,6 +6,8 @@ from tests.mutations.registry import dump_mutation
 from tests.simulator.patch import Patch
 from zkv.core.node.dumps.dump_barrier import DumpBarrier
 from zkv.data.dumping import barrier
+from zkv.data.increments import baseline
+from zkv.data.increments.making import IncrementOutput
 
 
 @dump_mutation
@@ -25,3 +27,21 @@ def rule_49_positions_not_compared(patch: Patch) -> None:
 def rule_49_one_round(patch: Patch) -> None:
     """A dump does not check that the pauses of all nodes have overlapped."""
     patch.set(barrier, "_agree", lambda held, confirmed: True)
+
+
+@dump_mutation
+def rule_49_increment_without_deletions(patch: Patch) -> None:
+    """An increment does not record the keys that its parent has and the cluster lacks."""
+    patch.set(baseline.Comparison, "deletions", lambda *_: ())
+
+
+@dump_mutation
+def rule_49_increment_trusts_known_keys(patch: Patch) -> None:
+    """An increment takes every key that its parent has for unchanged, whatever its version."""
+    patch.set(baseline, "differing", lambda _, old_versions: [at for at, old in enumerate(old_versions) if not old])
+
+
+@dump_mutation
+def rule_49_increment_expects_rising_positions(patch: Patch) -> None:
+    """An increment skips a shard that has gone back to an earlier position."""
+    patch.set(IncrementOutput, "_has_changed", lambda self, shard: self._positions[shard] > self._old[shard].position)

@@ -4,7 +4,7 @@
 - `cached_run`: clients that cache their reads.
 - `disaster_run`: nodes stop in any order and any disks are lost or restored, after a run with restores.
 - `disk_run`: all nodes crash at once and recover from their disks.
-- `dump_run`: dumps and loads run continuously; `dump_clients` has their processes.
+- `dump_run`: dumps and loads run continuously; `dump_clients` has their processes, and `backup_chains` adds increments.
 - `group_run`: consumer groups.
 - `limiter_run`: expiring counters, as rate limiters use them.
 - `load_run`: loads and imports replace live collections, and are interrupted.

@@ -122,6 +122,9 @@ class SimulatedCommand:
 class SimulatedDump(SimulatedCommand):
     """A simulated `zkv-admin dump`."""
 
+    is_read_in_history = True
+    """Whether its entries count as reads."""
+
     def __init__(
         self, sim: SimCluster, pid: str, rng: random.Random, at_once: int, on_done: Callable[[bool], None]
     ) -> None:
@@ -153,22 +156,25 @@ class SimulatedDump(SimulatedCommand):
 
     def _run(self, cluster_ms: int) -> Procedure[None]:
         try:
-            done = yield from dump_procedure(
-                MANAGER_PID,
-                self._sink,
-                cluster_ms,
-                self._on_progress,
-                timeout_s=TIMEOUT_MS / 1000,
-                clock=self.client.now_ms,
-                new_scan_id=self._rng.getrandbits,
-                concurrency=self._at_once,
-            )
+            yield from self._write(cluster_ms)
         except (TimedOut, Unavailable):
             self._finish(False)
         else:
             self._has_returned = True
-            self.sim.counters["dump snapshots restarted"] += done.restarts
+            self.sim.counters["dump snapshots restarted"] += self.restarts
             self._finish(True)
+
+    def _write(self, cluster_ms: int) -> Procedure[None]:
+        yield from dump_procedure(
+            MANAGER_PID,
+            self._sink,
+            cluster_ms,
+            self._on_progress,
+            timeout_s=TIMEOUT_MS / 1000,
+            clock=self.client.now_ms,
+            new_scan_id=self._rng.getrandbits,
+            concurrency=self._at_once,
+        )
 
     def _before_call(self, _: ClientProcess, plan: Any) -> None:
         self._requested = plan.shards if plan.op == operations.SCAN else ()

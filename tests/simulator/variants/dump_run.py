@@ -6,18 +6,20 @@ paused too, and an interrupted load may be repeated. The run checks the followin
 - Each snapshot of a shard shows the shard at one instant, no earlier than the start of the snapshot
   (`tests.simulator.checks.write_ledger`). Its entries count as reads in the history.
 - All snapshots of a dump are of the same moment (`tests.simulator.checks.dump_moment`).
+- The same holds for each restore point of a chain of backups, whose members are checked too (`backup_chains`).
 - An interrupted dump is recognised as incomplete.
 - A finished load has put all entries of its dump and nothing else, as ordinary writes in the history. These entries
   expire when the dumped ones would have, or later by at most the duration of the put. If cluster time jumps during a
   load, because a wrong date has ended a full stop, they keep the time that they had left.
-- After all faults are healed, a dump and a load succeed, and the loaded entries equal the dumped ones.
+- After all faults are healed, a backup, a dump and a load succeed, and the loaded entries equal the dumped ones.
 """
 
 from __future__ import annotations
 
 import random
 from collections import defaultdict
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Final
 
@@ -32,6 +34,8 @@ from tests.simulator.run import Part
 from tests.simulator.transactions.functions import balance_of
 from tests.simulator.transactions.namespace import as_named
 from tests.simulator.transactions.workload import TransactionWorkload
+from tests.simulator.variants import backup_chains
+from tests.simulator.variants.backup_chains import BackupChain, SimulatedBackup
 from tests.simulator.variants.dump_clients import (
     LoadedPut,
     SimulatedCommand,
@@ -62,6 +66,7 @@ COUNTERS: Final = (
     "entries loaded that expire",
     "entries that expired before they were loaded",
     "existing entries kept by loads",
+    *backup_chains.COUNTERS,
     *RULE_COUNTERS[49],
 )
 
@@ -82,6 +87,8 @@ class DumpPart(Part):
         self.sim.ledger = WriteLedger()
         self.long_lived_keys = [f"{EXPIRING}-long{number}" for number in range(4)]
         self.dumps: list[SimulatedDump] = []
+        self._chain = BackupChain(self.sim)
+        self._backup: SimulatedBackup | None = None
         self.loads: list[SimulatedLoad] = []
         self._last_dump: bytes | None = None
         """The last complete dump."""
@@ -95,9 +102,11 @@ class DumpPart(Part):
     def settings(self, settings: ClusterSettings) -> ClusterSettings:
         return replace(settings, history_bytes=16 * 2**20)  # the ledger reads the nodes' watch histories
 
-    def overrides(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def overrides(self) -> Iterator[None]:
         """Choose how soon nodes discard idle scans, which may be much sooner than usual."""
-        return overridden([(open_scans, "IDLE_MS", self.rng.choice((100.0, 400.0, 10_000.0)))])
+        with overridden([(open_scans, "IDLE_MS", self.rng.choice((100.0, 400.0, 10_000.0)))]), self._chain.recording():
+            yield
 
     def start(self) -> None:
         for part in self.run.parts_of(TransactionPart):
@@ -106,6 +115,7 @@ class DumpPart(Part):
         self.sim.processes[setter.pid] = setter
         self._put_long_lived(setter)
         self._schedule_command()
+        self._back_up()  # the full dump, before most faults
 
     # --- Workload and faults ------------------------------------------------------------------------------------------
 
@@ -134,13 +144,13 @@ class DumpPart(Part):
             if not self.run.in_fault_phase:
                 return
             if self._last_dump is None or (not self._has_void_attempts and self.rng.random() < 0.5):
-                self._disrupt(self._dump())
+                self._disrupt(self._dump(), self._schedule_command)
             else:
                 broken = None if self._has_void_attempts or self.rng.random() < 0.2 else self._partly_loaded
                 self._has_void_attempts = False
                 self.sim.counters["loads repeated"] += broken is not None
                 dump = broken or with_key_prefix(self.sim, self._last_dump, f"{LOADED}{self.rng.choice((1, 2))}:")
-                self._disrupt(self._load(dump, if_absent=self.rng.random() < 0.3))
+                self._disrupt(self._load(dump, if_absent=self.rng.random() < 0.3), self._schedule_command)
 
         self.sim.clock.after(self.rng.uniform(5.0, 120.0), start)
 
@@ -156,6 +166,30 @@ class DumpPart(Part):
         dump = SimulatedDump(self.sim, f"client-dump{self._started}", self.rng, self.rng.choice((1, 2, 16)), ended)
         self.dumps.append(dump)
         return dump
+
+    def _schedule_backup(self) -> None:
+        """Start the next backup after a short pause, beside the dumps and loads, unless the fault phase is over."""
+
+        def start() -> None:
+            if self.run.in_fault_phase:
+                self._disrupt(self._back_up(), self._schedule_backup)
+
+        self.sim.clock.after(self.rng.uniform(20.0, 200.0), start)
+
+    def _back_up(self) -> SimulatedBackup:
+        self._started += 1
+
+        def ended(done: bool) -> None:
+            self.sim.counters["backups made" if done else "backups that failed"] += 1
+            if done:
+                for part in self.run.parts_of(TransactionPart):
+                    self._check_total(backup, part.workload)
+            self._schedule_backup()
+
+        pid = f"client-backup{self._started}"
+        backup = self._backup = SimulatedBackup(self.sim, pid, self.rng, self.rng.choice((2, 16)), ended, self._chain)
+        self.dumps.append(backup)
+        return backup
 
     def _on_dumped(self, dump: SimulatedDump) -> None:
         self._last_dump = dump.data
@@ -191,7 +225,7 @@ class DumpPart(Part):
         self.loads.append(load)
         return load
 
-    def _disrupt(self, command: SimulatedCommand) -> None:
+    def _disrupt(self, command: SimulatedCommand, after_kill: Callable[[], None]) -> None:
         """At random, kill or pause a command, or crash a node while it runs."""
         clock = self.sim.clock
         rng = self.rng
@@ -203,7 +237,7 @@ class DumpPart(Part):
             if command.alive:
                 command.kill()
                 self.sim.counters["dumps killed" if isinstance(command, SimulatedDump) else "loads killed"] += 1
-                self._schedule_command()
+                after_kill()
 
         def pause() -> None:
             command.pause()
@@ -238,6 +272,9 @@ class DumpPart(Part):
         alive = [sum(sim.by_boot[boot].alive for boot in shard.replicas) for shard in sim.map.shards]
         if min(alive) >= sim.settings.resolved().min_in_sync and not sim.settings.memory_limit_bytes:
             self._check_restore()
+            assert self._backup is not None
+            self._backup.kill()  # a chain has one writer
+            self._complete(self._back_up(), "backups made")
 
     def _check_restore(self) -> None:
         """Dump the healed cluster, load the dump, and check that every entry is present."""
@@ -281,7 +318,9 @@ class DumpPart(Part):
                 for key, (version, value, _) in snapshot.rows.items():
                     times = snapshot.began_ms, value, snapshot.ended_ms
                     read = Operation(dump.client.pid, "get", key, *times, OK, version)
-                    if sim.is_in_history(key):  # only the ledger knows the keys of transactions
+                    if dump.is_read_in_history and sim.is_in_history(
+                        key
+                    ):  # only the ledger knows the keys of transactions
                         sim.history.operations[key].append(read)
         sim.counters["dump snapshots checked"] += len(self._snapshots)
 
