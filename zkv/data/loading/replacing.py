@@ -61,6 +61,8 @@ class Replacer:
         self._tally = tally
         self._if_absent = if_absent
         self._timeout_s = timeout_s
+        self.on_replaced: Callable[[str | bytes, int], object] = lambda key, version: None
+        """Is called with each key that has been replaced, and its new version."""
 
     def write(self, copies: Iterable[Copy]) -> Procedure[None]:
         """Write the collections. Raises ZkvError."""
@@ -106,7 +108,13 @@ class Replacer:
         keys = [copy.key for copy, _ in batch]
 
         def finish(call: Call, shard_map: ShardMap) -> list[Any]:
-            return [_result(*row, shard_map) for row in zip(replies_of(call, self._manager), keys, strict=True)]
+            replies = replies_of(call, self._manager)
+            results = [_result(*row, shard_map) for row in zip(replies, keys, strict=True)]
+            for (copy, instalment), reply, result in zip(batch, replies, results, strict=True):
+                if instalment.is_last and type(result) is int:
+                    assert not isinstance(reply, ZkvError)
+                    self.on_replaced(copy.key, reply.version)
+            return results
 
         values = [instalment._replace(replaces=copy.replaces).packed() for copy, instalment in batch]
         ttls = [max(1, copy.expires_ms - self._now_ms()) if copy.expires_ms else 0 for copy, _ in batch]

@@ -5,7 +5,8 @@ each with one command, and so as they were at one moment. A large collection is 
 because only a comparison shows a read-only user that it has changed.
 
 A stream keeps its ids, and the fields of an entry become a dict. It is read once, and then its groups are read. If it
-is large, its state is compared after each page. A collection that has changed between its pages fails the import.
+is large, its state is compared after each page. A collection that has changed between its pages fails the import,
+unless the reader is *live*: its caller then learns of the change from Redis, and reads the key again.
 """
 
 from __future__ import annotations
@@ -85,9 +86,9 @@ class RedisReader:
 
     _server: RedisServer
     _now_ms: Callable[[], int]
-    """These exist while `records` runs."""
+    """These exist once `read` has begun."""
 
-    def __init__(self, url: str, *, match: str | None, binary: bool, timeout_s: float) -> None:
+    def __init__(self, url: str, *, match: str | None, binary: bool, timeout_s: float, is_live: bool = False) -> None:
         self.name = without_credentials(url)
         self.skipped: Counter[str] = Counter()
         """The number of keys that were not copied, by Redis type or by cause. "vanished" means removed since."""
@@ -95,25 +96,31 @@ class RedisReader:
         self._match = match
         self._binary = binary
         self._timeout_s = timeout_s
+        self._is_live = is_live
         self._not_text = 0
         self._remarks: Counter[str] = Counter()
         self._examples: defaultdict[str, list[str]] = defaultdict(list)
 
     def records(self, now_ms: Callable[[], int], notes: list[str]) -> Iterator[Record]:
         """Yield the records, possibly with duplicates. `now_ms` returns the date. Raises ZkvError."""
-        self._now_ms = now_ms
         with connect(self._url, self._timeout_s) as self._server:
             names = self._server.keys(self._match, SCAN_KEYS)
             while page := list(islice(names, SCAN_KEYS)):
-                small, large = self._sort_by_size(self._typed(page))
-                for batch in _batches(key for key in small if key.type.kind != STREAM):
-                    yield from self._read_whole(batch)
-                for batch in _batches(key for key in small if key.type.kind == STREAM):
-                    yield from self._read_streams(batch, WHOLE_ITEMS)
-                for key in large:
-                    is_stream = key.type.kind == STREAM
-                    yield from self._read_streams([key], _page_items(key)) if is_stream else self._read_pages(key)
+                yield from self.read(self._server, page, now_ms)
         notes += self._notes(self._server)
+
+    def read(self, server: RedisServer, names: Sequence[bytes], now_ms: Callable[[], int]) -> Iterator[Record]:
+        """Yield the records of those of some keys that exist and can be read."""
+        self._server = server
+        self._now_ms = now_ms
+        small, large = self._sort_by_size(self._typed(names))
+        for batch in _batches(key for key in small if key.type.kind != STREAM):
+            yield from self._read_whole(batch)
+        for batch in _batches(key for key in small if key.type.kind == STREAM):
+            yield from self._read_streams(batch, WHOLE_ITEMS)
+        for key in large:
+            is_stream = key.type.kind == STREAM
+            yield from self._read_streams([key], _page_items(key)) if is_stream else self._read_pages(key)
 
     def skip(self, cause: object) -> None:
         """Record that a key is left out because zkv cannot store it."""
@@ -131,7 +138,7 @@ class RedisReader:
         return self.skipped.total() - self.skipped["vanished"]
 
     def losses(self) -> list[str]:
-        """Describe what the copied keys lack, once `records` has ended."""
+        """Describe what the copied keys lack, as far as they have been read."""
         if self._server.has_field_ttls is None:
             return ["the user may not run HPTTL, so fields of hashes may lose TTLs of their own"]
         return [self._describe_remark("field TTLs")] if self._remarks["field TTLs"] else []
@@ -212,8 +219,8 @@ class RedisReader:
             return
         yield first
         yield from parts
-        if copied != sum(checksum for checksum, _ in self._pages(key)):
-            raise self._changed(key)
+        if not self._is_live and copied != sum(checksum for checksum, _ in self._pages(key)):
+            self._report_change(key)
 
     def _pages(self, key: _Key) -> Iterator[tuple[int, list[RawItem]]]:
         """Yield the checksum and the items of each page. Stop early if the key gets another type.
@@ -267,15 +274,16 @@ class RedisReader:
         yield [_with_totals(_first_bounds(items, info), info).item(), *items]
         is_paged = len(items) == count
         if is_paged and not _begins_at_or_before(info, items[0][0]):
-            raise self._changed(key)
+            self._report_change(key)
         after = ZERO_ID
         # If one command has read all entries, the loop only gets those that were added before the XINFO.
         while items and (after := items[-1][0]) < last:
             entries, now = self._server.ask(_stream_commands(key, after, count))
-            if not (isinstance(entries, list) and isinstance(now, dict) and _begins_at_or_before(now, after)):
-                raise self._changed(key)
-            if is_paged and _entries_state(now) != _entries_state(info):
-                raise self._changed(key)
+            if not (isinstance(entries, list) and isinstance(now, dict)):
+                self._report_change(key)
+                break
+            if not _begins_at_or_before(now, after) or (is_paged and _entries_state(now) != _entries_state(info)):
+                self._report_change(key)
             items = self._entries(entries, remarks)
             yield items
         if info["groups"]:
@@ -356,10 +364,12 @@ class RedisReader:
             names += ", …"
         return f"keys that {_REMARKS[kind]}: {count} ({names})"
 
-    def _changed(self, key: _Key) -> ZkvError:
-        return ZkvError(
+    def _report_change(self, key: _Key) -> None:
+        if self._is_live:
+            return
+        raise ZkvError(
             f"{self._describe(key)} changed in Redis while it was read, so its copy could miss or repeat items: stop "
-            "the programs that write to it, or select other keys with --match"
+            "the programs that write to it, select other keys with --match, or pass --follow"
         )
 
     def _add_example(self, kind: str, text: str) -> None:

@@ -32,8 +32,12 @@ Command = Sequence[Any]
 class RedisServer:
     """An open connection. Its methods raise the errors of redis-py, which `connect` converts."""
 
-    def __init__(self, client: Any, *, has_field_ttls: bool | None, other_databases: dict[int, int] | None) -> None:
+    def __init__(
+        self, client: Any, pool: Any, *, has_field_ttls: bool | None, other_databases: dict[int, int] | None
+    ) -> None:
         self._client = client
+        self.pool = pool
+        """The pool of redis-py for the server that the URL names."""
         self.has_field_ttls = has_field_ttls
         """Whether the fields of hashes can expire; None if the user may not ask."""
         self.other_databases = other_databases
@@ -66,9 +70,9 @@ class RedisServer:
 
 
 @contextmanager
-def connect(url: str, timeout_s: float) -> Iterator[RedisServer]:
-    """Yield the server at a URL. The errors of redis-py, also within the block, are raised as ZkvError."""
-    with open_client(url, timeout_s, "read from") as (client, is_cluster), ExitStack() as stack:
+def connect(url: str, timeout_s: float, *, failure: type[ZkvError] = ZkvError) -> Iterator[RedisServer]:
+    """Yield the server at a URL. The errors of redis-py, also within the block, are raised as `failure`."""
+    with open_client(url, timeout_s, "read from", failure) as (client, is_cluster), ExitStack() as stack:
         from redis import RedisCluster
 
         has_field_ttls = _has_field_ttls(client)
@@ -77,14 +81,16 @@ def connect(url: str, timeout_s: float) -> Iterator[RedisServer]:
         # redis-py would return the fields of an entry as a dict, although their names can repeat.
         for server in [reader.get_redis_connection(node) for node in reader.get_nodes()] if is_cluster else [reader]:
             server.set_response_callback("XRANGE", lambda reply, **_: reply)
-        yield RedisServer(reader, has_field_ttls=has_field_ttls, other_databases=others)
+        yield RedisServer(reader, client.connection_pool, has_field_ttls=has_field_ttls, other_databases=others)
 
 
 @contextmanager
-def open_client(url: str, timeout_s: float, action: str) -> Iterator[tuple[Any, bool]]:
+def open_client(
+    url: str, timeout_s: float, action: str, failure: type[ZkvError] = ZkvError
+) -> Iterator[tuple[Any, bool]]:
     """Yield a client of redis-py for one server, and whether that belongs to a cluster.
 
-    The errors of redis-py, also within the block, are raised as ZkvError. `action` is "read from" or "write to".
+    The errors of redis-py, also within the block, are raised as `failure`. `action` is "read from" or "write to".
     """
     name = without_credentials(url)
     try:
@@ -103,7 +109,7 @@ def open_client(url: str, timeout_s: float, action: str) -> Iterator[tuple[Any, 
             yield client, is_cluster
     except (redis.RedisError, redis.exceptions.RedisClusterException) as error:
         advice = next(advice for pattern, advice in _ADVICE.items() if re.search(pattern, str(error)))
-        raise ZkvError(f"cannot {action} {name} ({str(error).rstrip('.')}): {advice}") from None
+        raise failure(f"cannot {action} {name} ({str(error).rstrip('.')}): {advice}") from None
 
 
 def _options(timeout_s: float) -> dict[str, Any]:

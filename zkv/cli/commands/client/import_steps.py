@@ -61,7 +61,7 @@ class Import:
     def run(self) -> bool:
         """Import the keys or only print them, print the summary, and return whether the import is complete."""
         is_url = bool(re.match(r"\w+://", self._options["source"]))
-        _check_options(self._reading, is_url, self._options)
+        check_options(self._options, is_url=is_url)
         with reporting_failure("import", self._tally, self._fields, json_=self._context.json), ExitStack() as stack:
             stack.enter_context(_reporting_input(self._fields))
             if is_url:
@@ -71,7 +71,7 @@ class Import:
                 source = self._stage(stack, None, date_ms=time.time_ns() // 10**6)
                 loaded = _print_unexpired(source)
             else:
-                settings, date_ms, offset_s = _ask_manager(self._context)
+                settings, date_ms, offset_s = ask_manager(self._context)
                 source = self._stage(stack, settings, date_ms)
                 loaded = self._load(source, offset_s)
             self._print_summary(loaded, source.repeated)
@@ -79,7 +79,7 @@ class Import:
 
     def _open_redis(self) -> RedisReader:
         options = self._options
-        timeout_s = min(options["timeout"] or 5.0, 3600.0)
+        timeout_s = redis_timeout_s(options)
         redis = RedisReader(options["source"], match=options["match"], binary=options["binary"], timeout_s=timeout_s)
         self._fields["skipped"] = redis.skipped
         return redis
@@ -182,7 +182,9 @@ def _reporting_input(fields: dict[str, Any]) -> Iterator[None]:
         raise ZkvError("an entry of the source needs more memory than is available: split it") from None
 
 
-def _check_options(reading: ReadOptions, is_url: bool, options: dict[str, Any]) -> None:
+def check_options(options: dict[str, Any], *, is_url: bool) -> None:
+    """Raise a usage error for an option that does not apply to the kind of source."""
+    reading = ReadOptions(*(options[name] for name in ReadOptions._fields))
     for name in reading._fields if is_url else ("match", "binary"):
         if options[name] != reading._field_defaults.get(name) and (is_url or options[name]):
             kind = "a Redis URL" if is_url else "a file"
@@ -191,7 +193,20 @@ def _check_options(reading: ReadOptions, is_url: bool, options: dict[str, Any]) 
         raise click.UsageError("--as-dict and --value-column cannot be used together")
 
 
-def _ask_manager(context: ClientContext) -> tuple[ClusterSettings, int, int]:
+def redis_timeout_s(options: dict[str, Any]) -> float:
+    """Return how long to wait for each reply of Redis."""
+    return float(min(options["timeout"] or 5.0, 3600.0))
+
+
+def key_prefix_of(options: dict[str, Any]) -> str:
+    """Return --key-prefix. Raises UsageError."""
+    prefix = decode_argument(options["key_prefix"])
+    if isinstance(prefix, bytes):
+        raise UsageError(f"--key-prefix {prefix!r} is not valid text: use UTF-8")
+    return prefix
+
+
+def ask_manager(context: ClientContext) -> tuple[ClusterSettings, int, int]:
     """Return the cluster's settings, the date, and by how many seconds cluster time is ahead of the date.
 
     A newly started manager must first learn the time from the nodes.
@@ -207,9 +222,7 @@ def _ask_manager(context: ClientContext) -> tuple[ClusterSettings, int, int]:
 
 def _adjuster(namespace: str | None, options: dict[str, Any]) -> Callable[[Record], Record]:
     """Return a function that applies the namespace, --key-prefix and --ttl to a record."""
-    prefix = decode_argument(options["key_prefix"])
-    if isinstance(prefix, bytes):
-        raise UsageError(f"--key-prefix {prefix!r} is not valid text: use UTF-8")
+    prefix = key_prefix_of(options)
     ttl_ms = 0 if options["ttl_s"] is None else ttl_to_ms(options["ttl_s"])
 
     def prefixed(key: Any) -> Any:

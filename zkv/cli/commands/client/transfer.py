@@ -127,6 +127,7 @@ def _delimiter(_: click.Context, __: click.Parameter, value: str | None) -> str 
   zkv import products.csv --header --dry-run     print what would be stored
   zkv import products.csv --key-column sku --as-dict --key-prefix product:
   zkv import redis://localhost:6379/0            copy a Redis database; needs zkv[redis]
+  zkv import redis://localhost:6379/0 --follow   keep the copy up to date; Ctrl-C catches up and verifies
 
 The whole source is checked before the first write, which needs temporary disk space in TMPDIR. Before it
 overwrites keys, the command asks for confirmation, or needs --yes if it cannot ask. Entries that have expired are
@@ -135,6 +136,11 @@ copies strings, hashes, lists, sets, sorted sets, and streams with their consume
 given in the URL or in REDISCLI_AUTH.
 
 The exit status is 5 if keys of Redis cannot be copied, even in a dry run, or if imported keys have been evicted.
+
+With --follow, the command also deletes the keys that Redis does not have, and asks first if there are any at the
+start. Stop the programs that write to Redis, and then press Ctrl-C or send SIGTERM. The command prints "caught up"
+when programs may use the copy, and then verifies it. The exit status is 0 only if both sides agree, and 5 if they
+differ or keep changing. A second Ctrl-C gives up.
 """)
 @click.argument("source", type=UserPath(allow_dash=True, readable=False))
 @click.option("--dry-run", is_flag=True, help="Print the entries as JSON Lines and write nothing; needs no cluster.")
@@ -184,6 +190,7 @@ The exit status is 5 if keys of Redis cannot be copied, even in a dry run, or if
 @click.option("--tuple-keys", is_flag=True, help="""Parse each key as a tuple: ('events', 5) or ["events", 5].""")
 @click.option("--match", metavar="PATTERN", help="Redis: copy only the keys that match, such as 'user:*'.")
 @click.option("--binary", is_flag=True, help="Redis: store all keys and values as bytes, even if they are UTF-8.")
+@click.option("--follow", is_flag=True, help="Redis: keep copying changes, deletions and expiries until Ctrl-C.")
 @click.option("--keep-sets", is_flag=True, hidden=True, expose_value=False)  # implied
 @yes_option
 def import_(ctx: click.Context, /, **options: Any) -> None:
@@ -194,7 +201,13 @@ def import_(ctx: click.Context, /, **options: Any) -> None:
     from zkv.cli.commands.client.import_steps import Import
 
     import_now(FOR_TRANSFERS)  # reading a large source may take long
-    is_complete = Import(ClientContext(ctx, options), options).run()
+    context = ClientContext(ctx, options)
+    if options["follow"]:
+        from zkv.cli.commands.client.follow_steps import Following
+
+        is_complete = Following(context, options).run()
+    else:
+        is_complete = Import(context, options).run()
     if not is_complete:
         ctx.exit(EXIT_CONDITION)
 
