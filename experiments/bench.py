@@ -60,6 +60,7 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
     ],
     "maintenance": [Script("elasticity/maintenance.py", 135, 400)],
     "resharding": [Script("elasticity/resharding.py", 200, 400)],
+    "cutover": [Script("elasticity/cutover.py", 90, 300)],
     "cached_reads": [Script("speed/cached_reads.py", 140, 400)],
     "gateway": [Script("gateway/speed.py --rounds 3", 70, 400)],
     "celery": [Script("frameworks/celery_tasks.py --part speed --rounds 3", 35, 200)],

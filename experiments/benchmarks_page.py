@@ -30,6 +30,7 @@ USED: Final = (
     "calls",
     "floor",
     "resharding",
+    "cutover",
     "cached_reads",
     "gateway",
     "celery",
@@ -310,6 +311,24 @@ def resharding() -> str:
         f"shard to 1,024 keeps this cluster down for {more} seconds, and the way back for {fewer}. An ordinary restart "
         f"takes {restart} seconds. Each time lasts from `zkv stop` until `zkv start` returns."
     )
+
+
+def cutover() -> str:
+    columns = {
+        "keys": "keys",
+        "hot_items": "items in the large set",
+        "writes_per_s": "writes per second",
+        "copy_s": "first copy, s",
+        "behind_s": "behind, s",
+        "pause_s": "pause, s",
+        "verification_s": "verification, s",
+        "way_back_s": "way back, s",
+    }
+    rows = [
+        [f"{line[name]:,}" if isinstance(line[name], int) else number(line[name]) for name in columns]
+        for line in recorded("cutover")
+    ]
+    return table(list(columns.values()), rows)
 
 
 def deployments() -> str:
@@ -618,6 +637,7 @@ def page() -> str:
         floor,
         layouts,
         resharding,
+        cutover,
         deployments,
         cached_rates,
         cached_writes,

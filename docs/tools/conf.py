@@ -36,6 +36,7 @@ NAVIGATION: Final = {
             "docs/guide/gateway",
             "docs/guide/commands",
             "docs/guide/import-export",
+            "docs/guide/cutover",
         ],
         "Operating": [
             "docs/operating/production",
