@@ -38,6 +38,8 @@ CORRECTIONS = [
     ("docs/operating/troubleshooting.md", "$ zkv scratch --nodes 2\n", "$ zkv scratch --nodes 2 --shards 1024\n"),
     # A replica is no longer called a backup. The changelog has this step.
     ("docs/operating/running.md", "primaries  backups", "primaries  secondaries"),
+    # A load no longer claims that jobs were completed if the cluster has no such queue.
+    ("docs/operating/backup.md", "jobs completed since the dump were queued again", "its jobs were queued, even if …"),
 ]
 """The file, old text and new text of each intended difference, with its reason.
 

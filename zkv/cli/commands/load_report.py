@@ -193,7 +193,9 @@ def _describe_rewound(rewound: Rewound, be: str) -> str:
     lengths = f"{title} ({counted(rewound.length, *nouns)} in the cluster, {rewound.dumped_length or 0} in the dump)"
     if rewound.dumped_length is None:
         return f"{lengths}: all its {nouns[1]} {be} deleted, because the dump has another kind of value"
-    effects = [f"newer {nouns[1]} {be} deleted"] if rewound.exists else []
+    if not rewound.exists:
+        return f"{lengths}: its jobs {be} queued, even if a worker has run them since the dump"
+    effects = [f"newer {nouns[1]} {be} deleted"]
     if rewound.kind == QUEUE:
         effects.append(f"jobs completed since the dump {be} queued again")
     return f"{lengths}: {', and '.join(effects)}"
