@@ -1,20 +1,23 @@
 """`zkv admin restore` on a real cluster: exactness, undo, repetition, and what it refuses."""
 
 import json
+import re
 import shlex
 import signal
+import subprocess
+import sys
 import time
 from pathlib import Path
 
 import pytest
 
-from tests.process.support import answering, cluster_of_module, eventually, run
+from tests.process.support import WAIT_S, answering, cluster_of_module, environment, eventually, run
 from zkv import Client
 from zkv.cli.commands import restore_steps
 from zkv.data.backups.points import restore_points
 from zkv.data.restoring import inventory
 from zkv.data.restoring.applying import Applier
-from zkv.errors import Unavailable
+from zkv.errors import EntriesLost, Unavailable
 from zkv.text.cluster import local_time
 
 NAMESPACES = None, "shop", "old"
@@ -407,3 +410,61 @@ def test_user_restores_its_full_namespace_with_the_room_that_deletes_free(steady
         assert counts(site.restore(*arguments)) == (1, 0, 1)
         assert shop.count() == 1
         assert shop.get("old") == bytes(60_000)
+
+
+def test_restore_shrinks_a_value_that_leaves_no_room_for_the_mark(steady_cluster, tmp_path):
+    site = Site(steady_cluster(nodes=1, shards=1), tmp_path / "backups")
+    with site.cluster.client(namespace="shop") as shop:
+        shop.put("a", b"small")
+        site.back_up()
+        shop.put("a", bytes(120_000))
+        assert site.admin("namespace", "set", "shop", "--quota", "50000", "--yes").returncode == 0
+        assert counts(site.restore("--to", "0s", "--namespace", "shop", "--yes")) == (0, 1, 0)
+        assert shop.get("a") == b"small"
+
+
+def test_running_programs_see_the_restored_keys_and_lose_their_place_in_queues_and_streams(site, kv):
+    kv.put("a", 1)
+    kv.queue("mail").put("first")
+    kv.stream("log").add("first")
+    site.back_up()
+    kv.put("a", 2)
+    kv.put("ab", 2)
+    job = kv.queue("mail").take(timeout_s=0)
+    newer_id = kv.stream("log").add("second")
+    version = kv.version("a")
+    with kv.mirror("a") as mirror:
+        assert kv.get("a", read="cached") == 2
+        site.restore("--to", "0s", "--yes")
+        assert kv.get("a", read="cached") == 1
+        eventually(lambda: dict(mirror) == {"": 1}, "the mirror follows")
+    assert kv.version("a") != version
+    assert kv.queue("mail").done(job) == 0
+    with pytest.raises(EntriesLost):
+        kv.stream("log").follow(after=newer_id).poll(0)
+
+
+KILLED = """
+import os, signal, sys
+from zkv.cli.admin import main
+from zkv.data.restoring.applying import Applier
+
+Applier.write = lambda _: os.kill(os.getpid(), signal.SIGKILL)
+main(sys.argv[1:])
+"""
+
+
+def test_killed_restore_has_printed_the_commands_that_finish_and_undo_it(site, kv):
+    kv.put("a", 1)
+    site.back_up()
+    good = site.export()
+    kv.mput({"a": 2, "b": 2})
+    bad = site.export()
+    arguments = [sys.executable, "-c", KILLED, "restore", site.directory, "--to", "0s", "--yes", *site.flags]
+    killed = subprocess.run(arguments, env=environment(), capture_output=True, text=True, timeout=WAIT_S, check=False)
+    assert killed.returncode == -signal.SIGKILL
+    undo, repeat = re.findall(r", run: (.*)", killed.stdout)
+    assert site.follow(repeat)["undo"] == undo
+    assert site.export() == good
+    site.follow(undo)
+    assert site.export() == bad

@@ -164,6 +164,29 @@ def test_if_absent_also_holds_in_the_attempt_after_a_takeover():
     assert (load(runner, HASH, if_absent=True), length_of(runner, HASH)) == ((0, 0, 1), 1)
 
 
+@each_kind
+def test_conditional_copy_replaces_only_the_version_that_it_names(kind):
+    runner = with_old(kind)
+    version = runner.bench.op(operations.EXISTS, primary(runner.bench, "s"), [C], None, client="r").version
+    copy = copy_of(C, kind, NEW, NEW)
+    assert write(runner, copy._replace(replaces=version + 1), if_absent=True) == (0, 0, 1)
+    assert length_of(runner, kind) == OLD
+    assert write(runner, copy._replace(replaces=version), if_absent=True) == (1, 0, 0)
+    assert length_of(runner, kind) == NEW
+
+
+def test_write_before_the_last_instalment_stops_a_conditional_copy():
+    runner = with_old(HASH)
+    version = runner.bench.op(operations.EXISTS, primary(runner.bench, "s"), [C], None, client="r").version
+    before_instalment(runner, 2, lambda: call(runner.bench, "hash.update", [(b"f", 1)], client="r"))
+    assert write(runner, copy_of(C, HASH, NEW, NEW)._replace(replaces=version), if_absent=True) == (0, 0, 1)
+    assert length_of(runner, HASH) == OLD + 1
+
+
+def test_instalment_without_a_condition_has_the_five_fields_that_every_node_accepts():
+    assert wire.unpack(Instalment(0, 0, [], True, False).packed()) == [0, 0, [], True, False]
+
+
 def replace_all(bench, copies, *, if_absent=False):
     """Send the only instalment of each copy in one request."""
     values = [wire.pack(next(instalments_of(copy, if_absent=if_absent))[0]) for copy in copies]

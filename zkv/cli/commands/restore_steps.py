@@ -26,7 +26,7 @@ from zkv.core.protocol.replacements import CONDITIONS_VERSION
 from zkv.data.backups.directory import BackupDirectory
 from zkv.data.dump_source.checks import check_limits
 from zkv.data.dump_source.source import open_verified
-from zkv.data.dumping.cluster import dump
+from zkv.data.dumping.cluster import dump, read_positions
 from zkv.data.format.summary import ignore_progress
 from zkv.data.loading.room import RoomCheck
 from zkv.data.loading.times import ClusterTime, origin_time
@@ -38,7 +38,7 @@ from zkv.data.restoring.inventory import Inventory
 from zkv.data.restoring.marks import Mark
 from zkv.data.restoring.state import State
 from zkv.data.tally import LoadTally
-from zkv.errors import OutOfMemory, Unavailable, Unsupported, UsageError
+from zkv.errors import AccessDenied, OutOfMemory, Unavailable, Unsupported, UsageError
 from zkv.text.render import as_json, counted
 
 QUIET_S: Final = 1.0
@@ -206,6 +206,8 @@ class _Restore:
 
     def _require_quiet(self, present: Inventory) -> None:
         """Refuse unless the keys are still as the user was told."""
+        if read_positions(self._kv, self._options.target) == present.state.positions:
+            return
         with ExitStack() as stack:
             written = Changes(stack, present, self._read_present(stack), slack_ms=TOLERANCE_MS)
             if written:
@@ -266,19 +268,27 @@ class _Restore:
         return mark
 
     def _write(self, changes: Changes, mark: Mark) -> None:
+        """Mark the restore as unfinished, and apply the changes. Only they may make room for the mark."""
         applier = Applier(self._kv, changes, self._tally)
-        key = marks.key_of(self._options.target)
         with progress_bar("restored", self._options.json_) as bar:
             self._tally.on_change = lambda: bar(self._tally.counts.done, len(changes), f"of {len(changes)} keys")
-            self._is_unfinished = True
-            try:
-                marks.put(self._kv, key, mark)
-            except OutOfMemory:  # the keys that are deleted may be what has filled the node or the quota
-                applier.delete()
-                marks.put(self._kv, key, mark)
-            else:
-                applier.delete()
+            is_marked = self._put_mark(mark)
+            applier.delete()
+            if not is_marked and not self._put_mark(mark):
+                echo("Warning: there is no room to mark the restore as unfinished, so keep these commands", err=True)
             applier.write()
+
+    def _put_mark(self, mark: Mark) -> bool:
+        """Store the mark, and return whether there was room for it."""
+        self._is_unfinished = True
+        try:
+            marks.put(self._kv, marks.key_of(self._options.target), mark)
+        except OutOfMemory:
+            return False
+        except AccessDenied:
+            self._is_unfinished = False
+            raise
+        return True
 
     def _verify(self, point: Inventory) -> None:
         with ExitStack() as stack:

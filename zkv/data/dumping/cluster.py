@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from zkv.client import Client
     from zkv.core.shardmap import ShardMap
 
-__all__ = ["ATTEMPTS", "Dumped", "dump", "dump_procedure", "fetch_into", "head_of"]
+__all__ = ["ATTEMPTS", "Dumped", "dump", "dump_procedure", "fetch_into", "head_of", "read_positions"]
 
 
 def dump(
@@ -83,6 +83,19 @@ def dump_procedure(
         concurrency=concurrency,
     )
     return (yield from steps)
+
+
+def read_positions(kv: Client, namespace: str | None = None) -> list[int]:
+    """Return the position that a dump would now record for each shard. Raises ZkvError."""
+
+    def steps() -> Generator[Step, Any, list[int]]:
+        shard_map: ShardMap = yield FetchMap(None)
+        barrier = Barrier(kv.manager, shard_map, None, now_ms, "" if namespace is None else prefix_of(namespace))
+        cut = yield from barrier.find_cut(ATTEMPTS)
+        yield from barrier.release(len(shard_map.shards))
+        return list(cut.positions)
+
+    return list(kv._run(steps()))
 
 
 def head_of(shard_map: ShardMap, cluster_ms: int, date_ms: int) -> Head:

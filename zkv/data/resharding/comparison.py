@@ -20,7 +20,7 @@ from zkv.core.gateway_keys import is_pubsub
 from zkv.core.key_names import name_of
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import QUEUE, STREAM
-from zkv.core.protocol.streams import id_at
+from zkv.core.protocol.streams import MAX_ID, id_at
 from zkv.data.dump_source.exact_copy import ExactCopy
 from zkv.data.loading.rebuilding import Copy
 from zkv.data.staging import temporary_database
@@ -90,11 +90,11 @@ def _digest(copy: Copy, now_ms: int) -> bytes | None:
     return None if is_empty else digest.digest()
 
 
-def lasting_parts(items: Iterator[Item], now_ms: int) -> Iterator[tuple[Any, ...]]:
-    """Yield the parts of a stream that its maximum age cannot have changed."""
+def lasting_parts(items: Iterator[Item], now_ms: int, kept_from: bytes = MAX_ID) -> Iterator[tuple[Any, ...]]:
+    """Yield the parts of a stream that its maximum age cannot have changed. No entry from `kept_from` on is too old."""
     bounds = Bounds.of(next(items))
     assert bounds is not None
-    oldest = id_at(max(0, now_ms - bounds.max_age_ms) if bounds.max_age_ms else 0)
+    oldest = min(kept_from, id_at(max(0, now_ms - bounds.max_age_ms) if bounds.max_age_ms else 0))
     if bounds.last >= oldest:
         yield bounds.last, bounds.max_age_ms, bounds.keeps_unhandled
     for item in items:

@@ -11,6 +11,7 @@ from zkv.data.backups.points import RestorePoint, last_before, write_dump
 from zkv.data.dump_source.source import DumpSource, open_verified
 from zkv.data.format import BadDump
 from zkv.data.format.summary import ignore_progress
+from zkv.data.increments.chains import BrokenChain
 from zkv.errors import UsageError
 from zkv.text.cluster import local_time
 
@@ -78,7 +79,7 @@ def _open(stack: ExitStack, point: RestorePoint) -> DumpSource:
 
 
 def _faulty_file(error: BadDump, point: RestorePoint) -> Path:
-    return Path(getattr(error, "file", point.path))
+    return point.directory / error.file.name if isinstance(error, BrokenChain) else point.path
 
 
 def _of_cluster(points: Sequence[RestorePoint], cluster: int) -> list[RestorePoint]:

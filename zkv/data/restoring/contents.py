@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from itertools import zip_longest
 from typing import Any, Final
 
 from zkv.client.collections.stored_items import JOB_LENGTH, Item
+from zkv.client.streams.copies import Bounds, GroupPart, id_beside
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import QUEUE, STREAM
+from zkv.core.protocol.streams import MAX_ID
 from zkv.data.loading.rebuilding import Copy
 from zkv.data.resharding.comparison import lasting_parts
 
@@ -20,18 +21,31 @@ _DELAY: Final = 3
 
 def have_same_items(first: Copy, second: Copy, now_ms: int) -> bool:
     """Return whether two collections of one kind are equal, apart from the entries that are too old at `now_ms`."""
+    if first.kind == STREAM:
+        kept_from = min(_first_kept(first), _first_kept(second))
+        pairs = zip_longest(*(lasting_parts(copy.items(), now_ms, kept_from) for copy in (first, second)))
+    else:
+        pairs = zip_longest(first.items(), second.items())
     is_same = _is_same_job if first.kind == QUEUE else _is_same_item
-    pairs = zip_longest(_compared(first, now_ms), _compared(second, now_ms))
     return all(one is not None and other is not None and is_same(one, other) for one, other in pairs)
 
 
-def has_aged_out(copy: Copy, now_ms: int) -> bool:
+def has_aged_out(stream: Copy, now_ms: int) -> bool:
     """Return whether the maximum age of a stream leaves nothing of it at `now_ms`."""
-    return next(_compared(copy, now_ms), None) is None
+    return next(lasting_parts(stream.items(), now_ms, _first_kept(stream)), None) is None
 
 
-def _compared(copy: Copy, now_ms: int) -> Iterator[tuple[Any, ...]]:
-    return lasting_parts(copy.items(), now_ms) if copy.kind == STREAM else copy.items()
+def _first_kept(stream: Copy) -> bytes:
+    """Return the id from which a stream keeps its entries whatever their age, because a group has not handled them."""
+    items = stream.items()
+    bounds = Bounds.of(next(items))
+    first = MAX_ID
+    if bounds and bounds.max_age_ms and bounds.keeps_unhandled:
+        for group in filter(None, map(GroupPart.of, items)):
+            if group.position is not None:
+                first = min(first, id_beside(group.position, 1))
+            first = min([first, *(run.first for run in group.pending)])
+    return first
 
 
 def _is_same_item(one: tuple[Any, ...], other: tuple[Any, ...]) -> bool:

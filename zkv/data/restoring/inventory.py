@@ -9,9 +9,11 @@ from __future__ import annotations
 import marshal
 import os
 import tempfile
+from array import array
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -24,7 +26,10 @@ from zkv.data.format import Members, has_headers
 from zkv.data.restoring.state import Row, State
 
 BUCKETS: Final = 256
-_BUFFERED_ROWS: Final = 2**16
+_BUFFERED_ROWS: Final = 2**13
+"""So many rows still fit into a processor's cache."""
+_MARSHAL_VERSION: Final = 2
+"""The last one that does not look for shared objects, which is slow."""
 _BUFFERED_BYTES: Final = 16 * 2**20
 
 
@@ -51,7 +56,8 @@ class _Buckets:
         self._buffers: list[list[tuple[Any, ...]]] = [[] for _ in range(BUCKETS)]
         self._rows = 0
         self._bytes = 0
-        self._extents: list[list[tuple[int, int]]] = [[] for _ in range(BUCKETS)]
+        self._offsets = array("Q", [0])
+        """Where each chunk of the file begins and ends. Each spill appends one chunk for each bucket."""
 
     def add(self, rows: list[tuple[Any, ...]], key_bytes: int = 0) -> None:
         buffers = self._buffers
@@ -63,17 +69,17 @@ class _Buckets:
             self._spill()
 
     def _spill(self) -> None:
-        for buffer, extents in zip(self._buffers, self._extents, strict=True):
-            offset = self._file.tell()
-            extents.append((self._file.write(marshal.dumps(buffer)), offset))
+        for buffer in self._buffers:
+            self._offsets.append(self._offsets[-1] + self._file.write(marshal.dumps(buffer, _MARSHAL_VERSION)))
             buffer.clear()
         self._file.flush()
         self._rows = 0
         self._bytes = 0
 
     def rows(self, bucket: int) -> Iterator[tuple[Any, ...]]:
-        for size, offset in self._extents[bucket]:
-            yield from marshal.loads(os.pread(self._file.fileno(), size, offset))
+        for chunk in range(bucket, len(self._offsets) - 1, BUCKETS):
+            start, end = self._offsets[chunk : chunk + 2]
+            yield from marshal.loads(os.pread(self._file.fileno(), end - start, start))
         yield from self._buffers[bucket]
 
 
@@ -101,8 +107,8 @@ class Inventory:
 
     def _add_entries(self, shard: int, rows: list[Row], headers: _Buckets) -> None:
         self.keys += len(rows)
-        key_bytes = sum(len(row[0]) for row in rows)
-        if has_headers([row[1] for row in rows]):
+        key_bytes = sum(map(len, map(itemgetter(0), rows)))
+        if has_headers(list(map(itemgetter(1), rows))):
             parsed = [(row, header_of(row[1])) for row in rows]
             rows = [row for row, header in parsed if not header]
             found = [
@@ -111,7 +117,7 @@ class Inventory:
                 if header
             ]
             headers.add(found, key_bytes)
-        pack = wire.pack
+        pack = wire.reusable_packer()
         plain = [(key, (xxh3_64_intdigest(pack(value)), expiry, version)) for key, value, expiry, version in rows]
         self._summaries.add(plain, key_bytes)
 
@@ -128,7 +134,8 @@ class Inventory:
 
 def _sums_of(block: Members) -> list[tuple[Any, ...]]:
     """Return ((shard, generation), sum of the members' hashes). A sum does not depend on the order of the members."""
+    pack = wire.reusable_packer()
     sums: dict[int, int] = {}
     for generation, suffix, value in zip(block.generations, block.suffixes, block.values, strict=True):
-        sums[generation] = sums.get(generation, 0) + xxh3_64_intdigest(wire.pack((suffix, value)))
+        sums[generation] = sums.get(generation, 0) + xxh3_64_intdigest(pack((suffix, value)))
     return [((block.shard, generation), total) for generation, total in sums.items()]

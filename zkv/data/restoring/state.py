@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from itertools import compress
 from typing import Any, Final
@@ -13,11 +14,13 @@ from zkv.core.protocol.collections import header_of
 from zkv.data.dump_source.selection import RESTORE_MARK, is_coordination_entry
 from zkv.data.dump_source.sorting import SortedCollections
 from zkv.data.dump_source.source import DumpSource
-from zkv.data.format import Entries, Members, Reader
+from zkv.data.format import End, Entries, Members, Reader
 from zkv.data.restoring import marks
 from zkv.data.restoring.marks import Mark
 
 _FILTER_SLOTS: Final = 2**23
+_OWN_NAMES: Final = re.compile(rb"zkv:(?!ns:)|torchrun:")
+"""Occurs in the name of each key that is no data, apart from the ephemeral ones."""
 _MARK_OF_ALL: Final = marks.key_of(None)
 
 Row = tuple[Key, Any, int, int]
@@ -39,13 +42,14 @@ class Wanted:
 
 
 class State:
-    """The selected data of a dump. `marks` and `ephemeral` are complete after a reading of all blocks."""
+    """The selected data of a dump. Its attributes are complete after a reading of all blocks."""
 
     def __init__(self, dump: DumpSource) -> None:
         self.dump = dump
         self.marks: dict[Key, Mark] = {}
         """The marks of unfinished restores that concern the selected keys, under their keys in the dump."""
         self.ephemeral: set[Key] = set()
+        self.positions = [0] * dump.contents.head.shards
         selection = dump.selection
         self._target_of = selection.mapper() if selection.is_partial else None
 
@@ -58,13 +62,18 @@ class State:
         for _, block in Reader(self.dump.rewind()):
             if isinstance(block, Entries | Members) and block.attempt == attempts[block.shard]:
                 yield block if isinstance(block, Members) else (block.shard, self._rows(block, wanted))
+            elif isinstance(block, End):
+                self.positions[block.shard] = block.position
 
     def _rows(self, block: Entries, wanted: Wanted | None) -> list[Row]:
         ephemeral = self.dump.contents.ephemeral
+        columns = block.values, wire.unpack_u64(block.expiries), wire.unpack_u64(block.versions)
+        is_all_data = ephemeral.isdisjoint(block.keys) and not _OWN_NAMES.search(wire.pack(block.keys))
+        if is_all_data and self._target_of is None and wanted is None:  # most blocks need no work for each key
+            return list(zip(block.keys, *columns, strict=True))
         targets = block.keys if self._target_of is None else map(self._target_of, block.keys)
-        columns = block.keys, targets, block.values, wire.unpack_u64(block.expiries), wire.unpack_u64(block.versions)
         rows: list[Row] = []
-        for key, target, value, expires_ms, version in zip(*columns, strict=True):
+        for key, target, value, expires_ms, version in zip(block.keys, targets, *columns, strict=True):
             if target is None:
                 if key == _MARK_OF_ALL:
                     self._note_mark(key, value)
