@@ -1,6 +1,8 @@
 """`zkv admin restore` on a real cluster: exactness, undo, repetition, and what it refuses."""
 
+import errno
 import json
+import os
 import re
 import shlex
 import signal
@@ -14,6 +16,7 @@ import pytest
 from tests.process.support import WAIT_S, answering, cluster_of_module, environment, eventually, run
 from zkv import Client
 from zkv.cli.commands import restore_steps
+from zkv.data.backups.directory import BackupDirectory
 from zkv.data.backups.points import restore_points
 from zkv.data.restoring import inventory
 from zkv.data.restoring.applying import Applier
@@ -349,6 +352,7 @@ def test_interrupted_restore_is_no_good_point_and_keeps_its_first_undo_file(site
     second = site.follow(first["repeat"])
     assert site.export() == good
     assert second["undo"] == first["undo"]
+    assert second["saved_file"] != second["undo_file"] == first["saved_file"]
     site.follow(second["undo"])
     assert site.export() == bad
 
@@ -468,3 +472,38 @@ def test_killed_restore_has_printed_the_commands_that_finish_and_undo_it(site, k
     assert site.export() == good
     site.follow(undo)
     assert site.export() == bad
+
+
+def test_increment_is_restored_and_a_damaged_link_stops_the_points_after_it(site, kv):
+    def has_made_point(number):
+        assert site.admin("backup", "--backup-dir", site.directory, "--backup-every", "1s", "--once").returncode == 0
+        return len(restore_points(site.directory)) == number
+
+    kv.put("ballast", bytes(100_000))  # keeps the increments small beside the dump
+    for number in range(1, 5):
+        kv.hash("h")[str(number)] = number
+        eventually(lambda number=number: has_made_point(number), "the next backup is due")
+    points = restore_points(site.directory)
+    assert len(points[-1].files) == 4
+    assert counts(site.restore("--point", "2", "--yes")) == (0, 1, 0)
+    assert dict(kv.hash("h")) == {"1": 1, "2": 2}
+    points[2].path.write_bytes(points[2].path.read_bytes()[:-1])
+    for _ in "damaged", "missing":
+        message = site.restore("--to", "0s", "--yes", status=2)["message"]
+        assert "000003" in message
+        assert message.endswith("pass --point 2")
+        points[2].path.unlink(missing_ok=True)
+
+
+def test_read_only_directory_needs_another_for_the_undo_file(site, kv, tmp_path, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.EROFS, "Read-only file system")
+
+    site.back_up()
+    kv.put("a", 1)
+    monkeypatch.setattr(BackupDirectory, "locked", refuse)
+    monkeypatch.setattr("os.access", lambda path, mode, **_: Path(path) != site.directory or mode == os.R_OK)
+    assert "--undo-dir" in site.restore("--to", "0s", "--yes", status=2)["message"]
+    assert counts(site.restore("--to", "0s", "--dry-run")) == (0, 0, 1)
+    assert Path(site.restore("--to", "0s", "--yes", "--undo-dir", tmp_path)["undo_file"]).parent == tmp_path
+    assert not kv.exists("a")

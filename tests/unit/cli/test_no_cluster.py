@@ -44,6 +44,7 @@ ARGUMENTS = {
     "admin adopt-shards": "1",
     "admin reset-shards": "1",
     "admin load": shlex.quote(str(ROOT / "tests/compat/fixtures/676ffb17/dump.zkv")),
+    "admin restore": "zkv-undo-20270109T140200Z-00000000-all.undo",
     "admin reshard dump": "new --shards 2",
     "admin user add": "shop --write shop --output file",
     "admin user grant": "shop --write shop",

@@ -30,7 +30,7 @@ stay as they are. Expiry times are preserved, so a key that has expired since th
 
 The exit status is 0 only if a final comparison has found no difference, and 5 if programs have written the keys. With
 --json, "create", "change" and "delete" count the keys, "examples" lists some of each, and "undo" and "repeat" are the
-commands.
+commands. If programs have written keys, "differing" lists some of them.
 
 Examples:
 

@@ -254,6 +254,7 @@ class _Restore:
         except OSError as error:
             problem = f"the undo file cannot be saved in {self._source.undo_dir} ({error.strerror})"
             raise UsageError(f"{problem}: pass another directory as --undo-dir") from None
+        self._fields["saved_file"] = str(path)
         self._say(f"The present keys are saved in {path}.")
         earlier = self._earlier_attempt(changes)
         if earlier:

@@ -27,7 +27,7 @@ def have_same_items(first: Copy, second: Copy, now_ms: int) -> bool:
     else:
         pairs = zip_longest(first.items(), second.items())
     is_same = _is_same_job if first.kind == QUEUE else _is_same_item
-    return all(one is not None and other is not None and is_same(one, other) for one, other in pairs)
+    return all(None not in pair and is_same(*pair) for pair in pairs)
 
 
 def has_aged_out(stream: Copy, now_ms: int) -> bool:
@@ -48,12 +48,16 @@ def _first_kept(stream: Copy) -> bytes:
     return first
 
 
-def _is_same_item(one: tuple[Any, ...], other: tuple[Any, ...]) -> bool:
-    return wire.pack(one) == wire.pack(other)  # unlike `==`, this tells 1 from 1.0, and NaN equals itself
+def _is_same_item(first: tuple[Any, ...], second: tuple[Any, ...]) -> bool:
+    return wire.pack(first) == wire.pack(second)  # unlike `==`, this tells 1 from 1.0, and NaN equals itself
 
 
-def _is_same_job(one: Item, other: Item) -> bool:
+def _is_same_job(first: Item, second: Item) -> bool:
     """The cause of a failure is not compared, because a claim that runs out becomes one."""
-    if abs(one[_DELAY] - other[_DELAY]) > TOLERANCE_MS:
+    if abs(first[_DELAY] - second[_DELAY]) > TOLERANCE_MS:
         return False
-    return _is_same_item(one[:_DELAY] + one[_DELAY + 1 : JOB_LENGTH], other[:_DELAY] + other[_DELAY + 1 : JOB_LENGTH])
+    return _is_same_item(_lasting_fields(first), _lasting_fields(second))
+
+
+def _lasting_fields(job: Item) -> Item:
+    return job[:_DELAY] + job[_DELAY + 1 : JOB_LENGTH]
