@@ -290,7 +290,7 @@ def _submit_all_operations(cluster: FuzzedCluster, client: ClientProcess, keys: 
         (
             operations.SCAN,
             [""] * len(shards),
-            [wire.pack_u64([wire.FOR_DUMP | wire.SCAN_FROZEN, 1])] * len(shards),
+            [wire.pack_u64([wire.ANY_ORDER | wire.FOR_DUMP | wire.SCAN_FROZEN, 1])] * len(shards),
             of_shards,
         ),
         (operations.SURVEY, [""], [wire.pack_u16(shards)], {"operands": [wire.SCAN_KEYS], "shards": shards[:1]}),

@@ -101,7 +101,7 @@ def other_cases(world, namespace, form):
         Order(ops.RANGE, [partition], [END], [20]),
         *(Order(ops.SCAN, [prefix], [mode], [0], [0]) for mode in range(1 << wire.SCAN_MODE_BITS)),
         Order(ops.SCAN, [whole], [wire.FOR_DUMP | wire.SCAN_FROZEN], [0], [0]),
-        Order(ops.SCAN, [whole], [wire.pack_u64([wire.FOR_DUMP | wire.SCAN_FROZEN, 1])], [0], [0]),
+        Order(ops.SCAN, [whole], [wire.pack_u64([wire.ANY_ORDER | wire.FOR_DUMP | wire.SCAN_FROZEN, 1])], [0], [0]),
         Order(ops.SURVEY, [prefix], [wire.pack_u16([0, 1])], [wire.SCAN_ENTRIES], [0]),
         Order(ops.WATCH, [prefix], None, world.tokens[:1], [0]),
         *(world.poll(interest) for interest in ([ITEM, key], [KEY, key, 0, None], [PREFIX, prefix, *tokens])),

@@ -20,7 +20,9 @@ KEY, ROW, MISSING = key_in(0, "shop", name="own"), key_in(0, "shop", "tuple", "o
 QUESTIONS = {
     **{f"scan in mode {mode}": Order(ops.SCAN, [OWN], [mode], [0], [0]) for mode in range(1 << wire.SCAN_MODE_BITS)},
     "dump": Order(ops.SCAN, [OWN], [wire.FOR_DUMP | wire.SCAN_FROZEN], [0], [0]),
-    "increment": Order(ops.SCAN, [OWN], [wire.pack_u64([wire.FOR_DUMP | wire.SCAN_FROZEN, 2**63])], [0], [0]),
+    "increment": Order(
+        ops.SCAN, [OWN], [wire.pack_u64([wire.ANY_ORDER | wire.FOR_DUMP | wire.SCAN_FROZEN, 2**63])], [0], [0]
+    ),
     "ephemeral keys": Order(ops.SCAN, [EPHEMERAL_LIST], [wire.SCAN_FROZEN], [0], [0]),
     "survey": Order(ops.SURVEY, [OWN], [wire.pack_u16([0, 1])], [wire.SCAN_ENTRIES], [0]),
     "range": Order(ops.RANGE, [partition_prefix(ROW)], [END], [20]),
@@ -51,7 +53,7 @@ def worlds():
 
 def without_versions(order, value):
     if order.op in (ops.SCAN, ops.SURVEY, ops.RANGE):
-        return Page(*value)._replace(versions=None)
+        return Page(*value)._replace(versions=len(Page(*value).versions or b""))
     return value
 
 

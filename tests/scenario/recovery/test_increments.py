@@ -1,5 +1,7 @@
 """An increment stores what has changed, and its point equals a dump of the same moment (SAFETY 49)."""
 
+import io
+
 import pytest
 
 from tests.scenario.collection_calls import C, call, fill
@@ -12,6 +14,7 @@ from zkv.core.node.scans import scan
 from zkv.core.operations import BARRIER, SCAN
 from zkv.core.protocol import fields, inline, wire
 from zkv.data.increments.baseline import baseline_of
+from zkv.data.increments.links import LinkReader
 
 ENDING_SCANS = 1
 """The request with which every backup lists the ephemeral keys."""
@@ -176,16 +179,30 @@ def scan_since(bench, flags, position):
     return bench.op(SCAN, "P", [""], [fields.SCAN_WITH_POSITION.pack(flags, position)], operands=[0], shards=[0])
 
 
-@pytest.mark.parametrize("order", [0, wire.ANY_ORDER])
-def test_unchanged_values_are_omitted_and_take_no_room_in_a_page(monkeypatch, order):
+CHANGES = wire.SCAN_FROZEN | wire.FOR_DUMP | wire.ANY_ORDER
+
+
+def test_unchanged_entries_are_listed_by_their_versions_and_take_no_room_in_a_page(monkeypatch):
     monkeypatch.setattr(scan, "PAGE_BYTES", 1000)
     bench = cluster()
-    position = max(bench.put("P", [S, C], ["x" * 2000] * 2).versions)
-    bench.put("P", S3, "added")
-    keys, _, values, _, cursor, _ = scan_since(bench, wire.SCAN_FROZEN | wire.FOR_DUMP | order, position).value
-    assert (dict(zip(keys, values, strict=True)), cursor) == ({S: None, C: None, S3: "added"}, None)
+    unchanged = bench.put("P", [S, C], ["x" * 2000] * 2).versions
+    added = bench.put("P", S3, "added").version
+    keys, versions, values, _, cursor, _ = scan_since(bench, CHANGES, max(unchanged)).value
+    assert (keys, wire.unpack_u64(versions), values, cursor) == ([S3], [added, *unchanged], ["added"], None)
 
 
-@pytest.mark.parametrize("flags", [wire.SCAN_FROZEN, wire.SCAN_ENTRIES | wire.FOR_DUMP, 2**64 - 2])
+def test_changes_that_need_many_pages_are_stored_at_the_first_attempt(chain, monkeypatch):
+    fill(chain.bench, 300)
+    chain.add_link()
+    monkeypatch.setattr(scan, "PAGE_BYTES", 1000)
+    call(chain.bench, "hash.update", [(b"f%d" % number, "x" * 400) for number in range(0, 300, 10)])
+    chain.add_link()
+    assert chain.sent.count(SCAN) > 10
+    assert {changes.rows.attempt for changes in LinkReader(io.BytesIO(chain.files[-1].data))} == {1}
+    assert len(chain.stored()) == 30 + 1  # the fields and the header
+    assert chain.point() == chain.present()
+
+
+@pytest.mark.parametrize("flags", [CHANGES - wire.FOR_DUMP, CHANGES - wire.ANY_ORDER, CHANGES - 1, 2**64 - 2])
 def test_position_is_refused_in_other_scans(flags):
     assert scan_since(cluster(), flags, 1).status == "REFUSED"

@@ -50,7 +50,7 @@ def scan_value(scan_id: int, mode: int, *, is_for_dump: bool = False, is_in_any_
 
 
 SCAN_WITH_POSITION: Final = Struct("<QQ")
-"""The value of a dump's SCAN that wants only the values written after a position: its `scan_value`, and the position.
+"""The value of a dump's SCAN that wants only the entries written after a position: its `scan_value`, and the position.
 It is sent from cluster version 8 on (SAFETY 49)."""
 _SCAN_VALUE_BITS: Final = 64
 
@@ -60,15 +60,15 @@ def scan_number(value: Any) -> int:
     since = 0
     if type(value) is bytes and len(value) == SCAN_WITH_POSITION.size:
         value, since = SCAN_WITH_POSITION.unpack(value)
-        if not value & wire.FOR_DUMP or value & SCAN_MODE_MASK != wire.SCAN_FROZEN:
-            raise wire.Malformed("invalid scan: only the frozen scan of a dump may name a position")
+        if scan_options(value) != ScanOptions(wire.SCAN_FROZEN, is_for_dump=True, is_in_any_order=True):
+            raise wire.Malformed("invalid scan: only the unsorted, frozen scan of a dump may name a position")
     if type(value) is not int or not 0 <= value < 2**63:
         raise wire.Malformed("invalid scan id: expected an integer from 0 to 2**63 - 1")
     return since << _SCAN_VALUE_BITS | value
 
 
 def scan_since(number: int) -> int:
-    """Return the position in a `scan_number`, or 0 if the scan wants all values."""
+    """Return the position in a `scan_number`, or 0 if the scan wants all entries."""
     return number >> _SCAN_VALUE_BITS
 
 

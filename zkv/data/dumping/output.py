@@ -23,17 +23,20 @@ class Output(Protocol):
     """Receives the snapshots of some shards. The pages of different shards are interleaved."""
 
     @property
-    def bytes(self) -> int:
+    def written_bytes(self) -> int:
         """The number of bytes written so far."""
 
     def start(self, cut: Cut) -> Iterable[int]:
         """Void all snapshots, because a cut has just been found. Return the shards that are needed of it, in order."""
 
     def begin(self, shard: int) -> int:
-        """Void the earlier attempts of a shard. Return the position up to which its values are not needed, or 0."""
+        """Void the earlier attempts of a shard. Return the position up to which `keep` suffices, or 0."""
 
-    def write(self, page: Entries) -> bool:
-        """Accept a page that is not empty. Return False if the shard must begin again."""
+    def keep(self, shard: int, versions: bytes) -> bool:
+        """Accept the packed versions of unchanged entries. Return False if the shard must begin again."""
+
+    def write(self, page: Entries) -> None:
+        """Accept some entries."""
 
     def complete(self, shard: int, attempt: int) -> int:
         """Record that a shard has no further pages, and return its number of keys."""
@@ -51,7 +54,7 @@ class DumpOutput:
         writer.head(head)
 
     @property
-    def bytes(self) -> int:
+    def written_bytes(self) -> int:
         return self._writer.bytes
 
     def start(self, cut: Cut) -> Iterable[int]:
@@ -60,9 +63,11 @@ class DumpOutput:
     def begin(self, shard: int) -> int:
         return 0
 
-    def write(self, page: Entries) -> bool:
+    def keep(self, shard: int, versions: bytes) -> bool:
+        return False  # a dump needs every entry
+
+    def write(self, page: Entries) -> None:
         self._writer.entries(self._narrow(page) if self._narrow else page)
-        return True
 
     def complete(self, shard: int, attempt: int) -> int:
         return self._writer.records_of(shard, attempt)

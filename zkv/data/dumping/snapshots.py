@@ -5,7 +5,8 @@ This module is pure: `cluster` fetches the pages.
 The pages of a shard come from a *frozen* scan. The primary retains the entries that it had when the scan began, and
 each page carries the shard's position at that time. The first attempt reads the keys in the table's order, which costs
 the node less. If the node loses that scan, the snapshot restarts as the shard's next attempt. Later attempts read the
-keys in the order of their hashes, in which a node can resume a scan that it has lost.
+keys in the order of their hashes, in which a node can resume a scan that it has lost. They fetch all entries, even for
+an increment.
 
 Several shards are in progress at once, to keep all nodes busy. Their number is small, because each frozen scan makes
 its node retain overwritten entries in memory. It is halved after a restart, and grows again as shards complete.
@@ -73,13 +74,14 @@ class _Shard:
         self.attempt = 0
         self.scan_id = self.cursor = 0
         self.since = 0
-        """The position up to which this attempt needs no values."""
+        """The position up to which the first attempt needs only the versions of the entries."""
 
     @property
     def scan_value(self) -> int | bytes:
         """The value of this attempt's SCAN operations."""
-        value = fields.scan_value(self.scan_id, wire.SCAN_FROZEN, is_for_dump=True, is_in_any_order=self.attempt == 1)
-        return fields.SCAN_WITH_POSITION.pack(value, self.since) if self.since else value
+        is_first = self.attempt == 1
+        value = fields.scan_value(self.scan_id, wire.SCAN_FROZEN, is_for_dump=True, is_in_any_order=is_first)
+        return fields.SCAN_WITH_POSITION.pack(value, self.since) if self.since and is_first else value
 
     def begin(self, scan_id: int, output: Output) -> None:
         """Start a new attempt. It needs a new scan id, because the node may have restarted the old scan by itself."""
@@ -133,7 +135,7 @@ class SnapshotWriter:
     def state(self) -> Dumped:
         """The progress so far."""
         count = len(self._shards)
-        return Dumped(count - self._remaining, count, self._keys, self._output.bytes, self._restarts)
+        return Dumped(count - self._remaining, count, self._keys, self._output.written_bytes, self._restarts)
 
     @property
     def first_needed(self) -> int:
@@ -190,8 +192,11 @@ class SnapshotWriter:
         if not self._continues_snapshot(shard, version):
             self.has_lost_cut = True
             return False
-        if keys and not self._output.write(Entries(shard.number, shard.attempt, keys, versions, values, expiries)):
+        own_bytes = 8 * len(keys or ())
+        if versions and len(versions) > own_bytes and not self._output.keep(shard.number, versions[own_bytes:]):
             return False
+        if keys:
+            self._output.write(Entries(shard.number, shard.attempt, keys, versions[:own_bytes], values, expiries))
         if cursor is not None:
             shard.cursor = cursor
         return True

@@ -10,9 +10,9 @@ It follows from two rules, which need only that a version identifies a write and
 Neither depends on tombstones, or on versions that rise: they fall when an older copy is restored or adopted.
 
 1. A shard is skipped only if it has the position that it had in the parent.
-2. Otherwise the node lists all its keys and versions, and sends the values that were written after that position. A row
-   without a value is accepted only if the parent has that key with the same version. If not, the shard is fetched
-   again with all values. A key of the parent that the node has not listed is recorded as deleted.
+2. Otherwise the node sends the rows that were written after that position, and lists the versions of all others. These
+   are accepted only if the parent has a row for each of them. If not, the shard is fetched again with all rows. A key
+   of the parent that is neither sent nor listed is recorded as deleted.
 
 The *baseline* holds the keys and versions of the newest link for this comparison. It can be rebuilt from the chain.
 

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterator, Sequence
-from itertools import chain, compress, count, islice, repeat
+from itertools import compress, count, islice, repeat
 from operator import ne
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from zkv.core.keys import is_member
+from zkv.core.keys import any_special, is_member
 from zkv.core.namespaces import Key
 from zkv.core.protocol import wire
 from zkv.data.format import Entries
@@ -23,16 +23,14 @@ NUMBERS_BYTES: Final = 16
 """What the version and the expiry of an entry take in a dump. The prefix of a member's key stands in for its own."""
 DELETED_AT_ONCE: Final = 256
 """The number of deleted keys in one record, which keeps a record of the longest keys within the limit of a block."""
-_ABSENT: Final = -1
-"""The index of a key that the baseline lacks. It selects a last item, which is appended for that purpose."""
 
 
 class ShardBaseline(NamedTuple):
     """The rows of one shard, without their values."""
 
     position: int
-    packed_keys: Sequence[bytes] = ()
-    """Lists in MessagePack."""
+    packed_keys: bytes = wire.pack([])
+    """A list in MessagePack."""
     versions: Sequence[int] = ()
     sizes: Sequence[int] = ()
     """About how many bytes each row takes in a dump."""
@@ -70,50 +68,67 @@ def baseline_of(files: Sequence[LinkFile]) -> Baseline | None:
 
 
 class Comparison:
-    """Compares the present rows of a shard with its baseline, and builds the next baseline from them."""
+    """Compares the present rows of a shard with its baseline, and builds the next baseline from them.
+
+    Each present row must be passed either to `keep` or to `changes_in`. Then call `deletions` and `result`.
+    """
 
     def __init__(self, old: ShardBaseline) -> None:
-        self._unlisted: dict[Key, int] = dict(zip(chain.from_iterable(map(wire.unpack, old.packed_keys)), count()))
-        """The old keys that no row has had so far, with their indices."""
-        self._old_versions = array("Q", old.versions) + array("Q", [0])  # no row has this version
-        self._old_sizes = array("I", old.sizes) + array("I", [0])
-        self._packed_keys: list[bytes] = []
+        self._old = old
+        self._old_keys: list[Key] = wire.unpack(old.packed_keys)
+        self._unsent = dict(zip(self._old_keys, count()))
+        """The old keys that `changes_in` has not seen, with their indices."""
+        self._unkept = set(old.versions)
+        """The old versions that `keep` has not seen."""
+        self.since = old.position if len(self._unkept) == len(old.versions) else 0
+        """The position up to which a version identifies its row. It is 0 if rows share a version."""
+        self._keys: list[Key] = []
         self._versions = array("Q")
         self._sizes = array("I")
-        self._keys = 0
-        self._pack = wire.reusable_packer()
+        """These three describe the rows that `changes_in` has seen."""
 
-    def changes_in(self, rows: Entries) -> Changes | None:
-        """Return those of the shard's next rows that have changed, or None if the node has omitted a needed value."""
+    def keep(self, packed_versions: bytes) -> bool:
+        """Record that the rows with these versions are unchanged. Return False if the baseline lacks one of them."""
+        versions = wire.unpack_u64(packed_versions)
+        expected = len(self._unkept) - len(versions)
+        self._unkept.difference_update(versions)
+        return len(self._unkept) == expected
+
+    def changes_in(self, rows: Entries) -> Changes:
+        """Return those of some rows that differ from the baseline."""
         versions = wire.unpack_array("Q", rows.versions)
-        places = list(map(self._unlisted.pop, rows.keys, repeat(_ABSENT)))
-        changed = differing(versions, [self._old_versions[place] for place in places])
-        changed_rows = select(rows, changed)
-        if None in changed_rows.values:
-            return None
-        sizes = [self._old_sizes[place] for place in places]
-        for at in changed:
-            sizes[at] = self._size_of(rows.keys[at], rows.values[at])
-        self._packed_keys.append(wire.pack(rows.keys))
+        places = list(map(self._unsent.pop, rows.keys, repeat(None)))
+        old_versions = [0 if place is None else self._old.versions[place] for place in places]  # no row has version 0
+        changed = differing(versions, old_versions)
+        self._keys += rows.keys
         self._versions += versions
-        self._sizes.extend(sizes)
-        self._keys += count_keys(rows.keys)
-        return Changes(changed_rows, bytes(places[at] == _ABSENT for at in changed))
-
-    def _size_of(self, key: Key, value: Any) -> int:
-        size = len(self._pack(key)) + len(self._pack(value))
-        return size if is_member(key) else size + NUMBERS_BYTES
+        self._sizes.extend(_sizes_of(rows))
+        return Changes(select(rows, changed), bytes([places[at] is None for at in changed]))
 
     def deletions(self, shard: int, attempt: int) -> Iterator[Changes]:
-        """Yield the keys that only the baseline has. All rows must have been compared."""
-        deleted = iter(self._unlisted)
+        """Yield the keys that only the baseline has."""
+        unkept_keys = compress(self._old_keys, map(self._unkept.__contains__, self._old.versions))
+        deleted = filter(self._unsent.__contains__, unkept_keys)
         while keys := list(islice(deleted, DELETED_AT_ONCE)):
             zeros = bytes(8 * len(keys))
             yield Changes(Entries(shard, attempt, keys, zeros, [None] * len(keys), zeros), bytes(len(keys)))
 
     def result(self, position: int) -> ShardBaseline:
-        """Return the baseline of the rows that have been compared."""
-        return ShardBaseline(position, self._packed_keys, self._versions, self._sizes, self._keys, sum(self._sizes))
+        """Return the baseline of the present rows."""
+        are_kept = [version not in self._unkept for version in self._old.versions]
+        keys = [*compress(self._old_keys, are_kept), *self._keys]
+        versions = array("Q", list(compress(self._old.versions, are_kept))) + self._versions
+        sizes = array("I", list(compress(self._old.sizes, are_kept))) + self._sizes
+        return ShardBaseline(position, wire.pack(keys), versions, sizes, count_keys(keys), sum(sizes))
+
+
+def _sizes_of(rows: Entries) -> list[int]:
+    """Return about how many bytes each row takes in a dump."""
+    pack = wire.reusable_packer()
+    sizes = [len(pack(key)) + len(pack(value)) for key, value in zip(rows.keys, rows.values, strict=True)]
+    if not any_special(rows.keys):
+        return [size + NUMBERS_BYTES for size in sizes]
+    return [size if is_member(key) else size + NUMBERS_BYTES for key, size in zip(rows.keys, sizes, strict=True)]
 
 
 def differing(versions: Sequence[int], old_versions: Sequence[int]) -> list[int]:

@@ -122,8 +122,11 @@ class _LinkOutput:
         return range(len(cut.positions))
 
     def begin(self, shard: int) -> int:
-        self._comparisons[shard] = Comparison(self._old[shard])
-        return 0
+        comparison = self._comparisons[shard] = Comparison(self._old[shard])
+        return comparison.since
+
+    def keep(self, shard: int, versions: bytes) -> bool:
+        return self._comparisons[shard].keep(versions)
 
     def complete(self, shard: int, attempt: int) -> int:
         self.shards[shard] = self._comparisons.pop(shard).result(self._positions[shard])
@@ -140,23 +143,24 @@ class FullOutput(_LinkOutput):
         self._attempt_bytes: Counter[tuple[int, int]] = Counter()
 
     @property
-    def bytes(self) -> int:
+    def written_bytes(self) -> int:
         return self._writer.bytes
 
-    def write(self, page: Entries) -> bool:
+    def write(self, page: Entries) -> None:
         self._comparisons[page.shard].changes_in(rows_of(page))
-        before = self.bytes
+        before = self.written_bytes
         self._writer.entries(page)
-        self._attempt_bytes[page.shard, page.attempt] += self.bytes - before
-        return True
+        self._attempt_bytes[page.shard, page.attempt] += self.written_bytes - before
 
     def finish(self, ends: Sequence[ShardEnd]) -> None:
         for end in ends:
             self._writer.end(*end)
             del self._attempt_bytes[end.shard, end.attempt]  # only abandoned attempts remain
         keys = self._writer.foot(self._cut_date_ms).records
-        data_bytes = self.bytes - self._attempt_bytes.total()
-        self.link = Link(self._writer.checksum, None, self._head, self._cut_date_ms, keys, data_bytes, self.bytes)
+        data_bytes = self.written_bytes - self._attempt_bytes.total()
+        self.link = Link(
+            self._writer.checksum, None, self._head, self._cut_date_ms, keys, data_bytes, self.written_bytes
+        )
 
 
 class IncrementOutput(_LinkOutput):
@@ -166,10 +170,9 @@ class IncrementOutput(_LinkOutput):
         super().__init__(head, date, baseline.shards)
         self._parent = baseline.link
         self._writer = IncrementWriter(sink, baseline.link.id, head)
-        self._needing_all_values: set[int] = set()
 
     @property
-    def bytes(self) -> int:
+    def written_bytes(self) -> int:
         return self._writer.bytes
 
     def start(self, cut: Cut) -> Iterable[int]:
@@ -179,18 +182,10 @@ class IncrementOutput(_LinkOutput):
         """Return whether a shard differs from the parent. It may have gone back to a lower position (SAFETY 49)."""
         return self._positions[shard] != self._old[shard].position
 
-    def begin(self, shard: int) -> int:
-        super().begin(shard)
-        return 0 if shard in self._needing_all_values else self._old[shard].position
-
-    def write(self, page: Entries) -> bool:
+    def write(self, page: Entries) -> None:
         changes = self._comparisons[page.shard].changes_in(rows_of(page))
-        if changes is None:
-            self._needing_all_values.add(page.shard)
-            return False
         if changes.rows.keys:
             self._writer.changes(changes)
-        return True
 
     def complete(self, shard: int, attempt: int) -> int:
         for changes in self._comparisons[shard].deletions(shard, attempt):
@@ -207,4 +202,4 @@ class IncrementOutput(_LinkOutput):
         keys = sum(shard.keys for shard in self.shards)
         totals = Totals(self._cut_date_ms, keys, max(0, self._parent.data_bytes + growth))
         self._writer.foot(totals)
-        self.link = Link(self._writer.checksum, self._parent.id, self._head, *totals, self.bytes)
+        self.link = Link(self._writer.checksum, self._parent.id, self._head, *totals, self.written_bytes)

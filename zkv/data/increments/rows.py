@@ -1,7 +1,7 @@
 """Converts between the pages of a dump and *rows*, in which each key has a version of its own.
 
 A dump lists the members of an inline collection with the version 0, in the same page as its header. They change only
-with that header, and a node that omits the header's value omits them too. A row therefore holds such a collection
+with that header, and a node that omits the header omits them too. A row therefore holds such a collection
 whole, in the form of `zkv.core.protocol.inline`.
 """
 

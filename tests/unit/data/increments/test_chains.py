@@ -51,12 +51,11 @@ class Shard:
         output = IncrementOutput(*arguments, self.baseline) if self.baseline else FullOutput(*arguments)
         for shard in output.start(Cut([self.position])):
             since = output.begin(shard)
-            versions = [version for version, _, _ in self.rows.values()]
-            values = [value if version > since else None for version, value, _ in self.rows.values()]
-            if values:
-                assert output.write(
-                    Entries(0, 1, [*self.rows], wire.pack_u64(versions), values, bytes(8 * len(values)))
-                )
+            assert output.keep(0, wire.pack_u64([version for version, _, _ in self.rows.values() if version <= since]))
+            keys = [key for key, (version, _, _) in self.rows.items() if version > since]
+            if keys:
+                versions, values, expiries = zip(*map(self.rows.get, keys), strict=True)
+                output.write(Entries(0, 1, keys, wire.pack_u64(versions), list(values), wire.pack_u64(expiries)))
             output.complete(shard, 1)
         output.finish([ShardEnd(0, 1, self.position, ephemeral)])
         self.baseline = Baseline(output.link, output.shards)
@@ -113,6 +112,16 @@ def test_every_point_equals_the_shard_at_its_moment(seed):
         assert verify_chain(shard.files)[-1] == link
         if rng.random() < 0.3:
             shard.baseline = baseline_of(shard.files)
+
+
+def test_rows_that_share_a_version_are_compared_by_their_keys():
+    shard = Shard()
+    shard.put("a", 1)
+    shard.rows["b"] = shard.rows["a"]
+    shard.back_up()
+    shard.delete("b")
+    shard.back_up()
+    assert contents_of(flattened(shard.files)) == {"a": (1, 1, 0), 0: (2, set())}
 
 
 def test_size_at_a_point_follows_that_of_its_dump():

@@ -17,7 +17,16 @@ from zkv.core.node.entries.sizes import size_of_all
 from zkv.core.node.entries.stored import StoredEntry, count_inline_members
 from zkv.core.node.memory.protected import ProtectedKeys
 from zkv.core.node.scans import whole_shards
-from zkv.core.node.scans.scan import INDEX_BITS, Budget, Key, ShardScan, UnsortedScan, keys_per_slice, page_of
+from zkv.core.node.scans.scan import (
+    INDEX_BITS,
+    Budget,
+    ChangesScan,
+    Key,
+    ShardScan,
+    UnsortedScan,
+    keys_per_slice,
+    page_of,
+)
 from zkv.core.node.scans.whole_shards import MultiShardScan
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.copies import TableCopy
@@ -132,7 +141,6 @@ class Scans:
             if scan is None:
                 return 0, retry_page
             scan.user = user
-            scan.since = fields.scan_since(scan_id)
         table = self._store.view(shard)
         cluster_ms = state.cluster_ms
         scan.used_ms = state.now_ms
@@ -159,6 +167,8 @@ class Scans:
         result = page_of(keys, values, after)
         if scan.lists_members and count_inline_members(entries):
             result = with_inline_members(result, shard, entries)
+        if isinstance(scan, ChangesScan):
+            result = result._replace(versions=(result.versions or b"") + scan.unchanged_versions)
         budget.bytes -= size_of_all(result.keys or ()) + size_of_all(result.values or ())
         if result.next is not None:  # this is not the last page
             self._scans[name] = scan
@@ -200,6 +210,9 @@ class Scans:
         if is_unsorted:
             self._unsorted_scans += 1
             tag = scan_hash_of(f"{self.state.boot} {self._unsorted_scans}") >> INDEX_BITS
+            since = fields.scan_since(scan_id)
+            if since:
+                return ChangesScan(self.state, source, prefix, tag, since)
             return UnsortedScan(self.state, source, prefix, mode, tag, is_dump=is_dump)
         scan = ShardScan(self.state, source, prefix, mode, cursor, is_dump=is_dump)
         if prefix == EPHEMERAL_LIST and is_frozen:

@@ -11,9 +11,10 @@ gets no keys and the same cursor, and the client repeats it. This keeps a large 
 A *frozen* scan reads a snapshot of the shard and reports the snapshot's position. A client that sees the position
 change restarts the shard. The snapshot of a dump may be an earlier copy of the shard
 (`zkv.core.node.dumps.dump_barrier`). Only a frozen scan of all keys, or a dump's scan of a namespace, includes the
-members of collections. The scan of an increment lists the entries up to a position without their values.
+members of collections.
 
 Dumps and flushes can begin a shard again, and so need no cursor that outlives its scan. An `UnsortedScan` serves them.
+An incremental backup gets a `ChangesScan`, which sends only the versions of the entries that have not changed.
 
 `open_scans` starts the scans of a node, and keeps them between requests.
 """
@@ -34,14 +35,7 @@ from zkv.core.namespaces import ConfinedPrefix, hidden_from, is_same_prefix, is_
 from zkv.core.node.collections.dumped_members import DumpedMembers
 from zkv.core.node.dumps.dump_barrier import Snapshot
 from zkv.core.node.entries.sizes import size_of_all
-from zkv.core.node.entries.stored import (
-    StoredEntry,
-    are_live,
-    columns_of,
-    count_inline_members,
-    pack_tombstones,
-    versions_of,
-)
+from zkv.core.node.entries.stored import StoredEntry, are_live, columns_of, count_inline_members, versions_of
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.contents import TableView
 from zkv.core.node.storage.selections import matching
@@ -60,6 +54,8 @@ TESTED_PER_SORTED: Final = 16
 """Comparing this many keys with a prefix counts as much as sorting one key."""
 LEARNED_PER_SORTED: Final = 4
 """Searching this many entries for the headers of collections counts as much as sorting one key."""
+LISTED_PER_SORTED: Final = 4
+"""Listing the versions of this many unchanged entries counts as much as sorting one key."""
 PART_BITS: Final = 56
 """A hash is shifted right by this many bits to get its part, which gives 256 parts."""
 PART_KEYS: Final = 256
@@ -113,7 +109,6 @@ class ShardScan:
         "mode",
         "position",
         "prefix",
-        "since",
         "used_ms",
         "user",
     )
@@ -128,8 +123,6 @@ class ShardScan:
         self.prefix = prefix
         self.used_ms = state.now_ms
         self.user: int | None = None
-        self.since = 0
-        """The client needs no values of the entries whose versions are at most this."""
         self._cursor = cursor
         self._overflow = state.storage.overflow
         frozen = mode == wire.SCAN_FROZEN
@@ -263,7 +256,7 @@ class ShardScan:
         """Return the keys of those rows that exist, and their entries."""
         _, keys, frozen = zip(*rows, strict=True)
         if frozen[0] is not None:  # the rows of a frozen scan hold their entries
-            return keys, without_values_up_to(self.since, frozen)
+            return keys, frozen
         entries = list(map(table.get, keys))
         exist = are_live(entries, cluster_ms)
         return list(compress(keys, exist)), list(compress(entries, exist))
@@ -332,11 +325,9 @@ class UnsortedScan(ShardScan):
                 is_full = True
         return keys, entries, self._tag << INDEX_BITS | first, cost
 
-    def _select(
-        self, table: TableView, first: int, count: int, cluster_ms: int
-    ) -> tuple[list[Key], Sequence[Any], int]:
+    def _select(self, table: TableView, first: int, count: int, cluster_ms: int) -> tuple[list[Key], list[Any], int]:
         """Return the keys and entries that the scan selects in a part of its copy, and the cost of that."""
-        entries: Sequence[Any]
+        entries: list[Any]
         keys, entries = self._copy.columns(first, count)
         cost = len(keys)
         if self.mode != wire.SCAN_FROZEN:
@@ -347,10 +338,49 @@ class UnsortedScan(ShardScan):
         if self.mode == wire.SCAN_FROZEN and (self._selects or any_special(keys)):
             chosen = [is_live and self._is_selected(key) for key, is_live in zip(keys, chosen, strict=True)]
         keys = list(compress(keys, chosen))
-        entries = without_values_up_to(self.since, list(compress(entries, chosen)))
+        entries = list(compress(entries, chosen))
         if self.lists_members:
             cost += count_inline_members(entries)
         return keys, entries, cost
+
+
+class ChangesScan(UnsortedScan):
+    """A dump's scan whose pages have only the entries that were written after the position `since` (SAFETY 49)."""
+
+    __slots__ = ("_since", "_unchanged")
+
+    def __init__(self, state: NodeState, source: Snapshot, prefix: Key, tag: int, since: int) -> None:
+        super().__init__(state, source, prefix, wire.SCAN_FROZEN, tag, is_dump=True)
+        self._since = since
+        self._unchanged: dict[int, bytes] = {}
+        """The first index of each part of the last page -> the versions that it has left out."""
+
+    @property
+    def unchanged_versions(self) -> bytes:
+        """The versions of the entries that the last page has left out, as a packed column."""
+        return b"".join(self._unchanged.values())
+
+    def page(
+        self, table: TableView, cursor: int, cluster_ms: int, max_bytes: int, max_keys: int = SORTED_AT_ONCE
+    ) -> tuple[list[Key], list[StoredEntry], int | None, int]:
+        """Return the page that starts at `cursor` as (keys, entries, next cursor, cost)."""
+        self._unchanged = {}
+        return super().page(table, cursor, cluster_ms, max_bytes, max_keys)
+
+    def _select(self, table: TableView, first: int, count: int, cluster_ms: int) -> tuple[list[Key], list[Any], int]:
+        keys, entries = self._copy.columns(first, count)
+        cost = -(-len(keys) // LISTED_PER_SORTED)
+        chosen = are_live(entries, cluster_ms)
+        if self._selects or any_special(keys):
+            chosen = [is_live and self._is_selected(key) for key, is_live in zip(keys, chosen, strict=True)]
+            cost = len(keys)
+        versions = versions_of(entries)
+        changed = [at for at, version in enumerate(versions) if version > self._since and chosen[at]]
+        for at in changed:
+            chosen[at] = False
+        self._unchanged[first] = wire.pack_u64(compress(versions, chosen))  # a retry with fewer keys replaces this
+        entries = [entries[at] for at in changed]
+        return [keys[at] for at in changed], entries, max(cost, len(changed)) + count_inline_members(entries)
 
 
 def _frozen_selection(prefix: Any, *, is_dump: bool) -> Callable[[Key], bool] | None:
@@ -368,15 +398,6 @@ def _frozen_selection(prefix: Any, *, is_dump: bool) -> Callable[[Key], bool] | 
     kind = type(prefix)
     hidden = hidden_from(prefix)
     return lambda key: type(key) is kind and key.startswith(prefix) and not key.startswith(hidden)
-
-
-def without_values_up_to(position: int, entries: Sequence[StoredEntry]) -> Sequence[StoredEntry]:
-    """Return the entries, of which those written up to `position` keep only their versions, and so need no disk."""
-    if not position:
-        return entries
-    versions = versions_of(entries)
-    rows = zip(entries, versions, pack_tombstones(versions), strict=True)
-    return [entry if version > position else without_value for entry, version, without_value in rows]
 
 
 def keys_per_slice(state: NodeState) -> int:

@@ -189,7 +189,8 @@ class Page(NamedTuple):
 
     keys: Sequence[str | bytes] | None = None
     versions: bytes | None = None
-    """A packed column, like `expiries`, because some callers only forward it."""
+    """A packed column, like `expiries`, because some callers only forward it. In a SCAN with a position, the versions
+    of the unchanged entries follow those of `keys`."""
     values: Sequence[Any] | None = None
     expiries: bytes | None = None
     next: Any = None
