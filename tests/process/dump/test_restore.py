@@ -507,3 +507,10 @@ def test_read_only_directory_needs_another_for_the_undo_file(site, kv, tmp_path,
     assert counts(site.restore("--to", "0s", "--dry-run")) == (0, 0, 1)
     assert Path(site.restore("--to", "0s", "--yes", "--undo-dir", tmp_path)["undo_file"]).parent == tmp_path
     assert not kv.exists("a")
+
+
+def test_stream_that_its_maximum_age_has_removed_is_no_difference(site, kv):
+    kv.stream("brief", max_age_s=2).add("first")
+    site.back_up()
+    eventually(lambda: not kv.exists("brief"), "the stream is removed")
+    assert counts(site.restore("--to", "0s", "--dry-run")) == (0, 0, 0)

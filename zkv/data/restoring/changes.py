@@ -127,7 +127,8 @@ class Changes:
             return
         else:
             effect = CREATE if old else DELETE
-            is_certain = either.kind != STREAM or not self._slack_ms
+            # A stream is missing for a good reason if its maximum age has removed all of it.
+            is_certain = either.kind != STREAM or (effect == DELETE and not self._slack_ms)
         self.wanted.add(key)
         for each in filter(None, (old, new)):
             if each.generation:
