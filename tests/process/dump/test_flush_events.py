@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from tests.process.support import WAIT_S, cluster_of_module, eventually, run
+from tests.process.support import WAIT_S, cluster_of_module, eventually, run, succeed
 from zkv import AsyncClient, Client, Map
 from zkv.core.manager.admin.flush_limits import OF_SAME_KEYS
 
@@ -40,6 +40,21 @@ def test_each_front_end_leaves_one_event_under_its_identity(cluster):
         "prefix ('cart',)": "clerk",
         "prefix 'map:'": None,
     }
+
+
+def test_restore_to_the_printed_time_of_a_flush_undoes_it(cluster, tmp_path):
+    flags = f"--manager={cluster.manager}", f"--secret={cluster.secret}"
+    back_up = "admin", "backup", f"--backup-dir={tmp_path}", "--backup-every=1m", "--once", *flags
+    with cluster.client(namespace="undone", timeout_s=WAIT_S) as kv:
+        kv.put("order:1", "paid")
+        succeed(*back_up)
+        kv.flush("order:")
+        succeed(*back_up)
+        eventually(lambda: flushes_in(cluster, "undone"), "the event")
+        (line,) = [line for line in succeed("admin", "events", *flags).splitlines() if "'undone'" in line]
+        printed = " ".join(line.split()[1:3])
+        succeed("admin", "restore", str(tmp_path), "--to", printed, "--namespace=undone", "--yes", *flags)
+        assert kv.get("order:1") == "paid"
 
 
 def test_loop_of_flushes_leaves_few_events_and_hides_no_other_flush(cluster):
