@@ -92,6 +92,10 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
         ),
     ],
     "backup_delay": [Script("latency/backup_delay.py --keys 300000", 60, 200)],
+    "restore_points": [
+        Script("memory/restore_points.py --keys 100000", 160, 400),
+        Script("memory/restore_points.py", 210, 700),
+    ],
     "large_shard": [Script("memory/large_shard.py --keys 100000", 105, 300)],
     "idle": [Script("latency/idle.py --gets 0 --seconds 10 --wal --secret", 25, 60)],
     "scale": [Script("elasticity/scale.py", 50, 200)],

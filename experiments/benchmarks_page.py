@@ -47,6 +47,7 @@ USED: Final = (
     "collections",
     "large_shard",
     "backup_delay",
+    "restore_points",
     "idle",
     "scale",
 )
@@ -590,6 +591,32 @@ def backup_delay() -> str:
     return f"{method}\n\n{table(['writes', 'duration, s', 'per second', 'p50, ms', 'p99, ms', 'longest, ms'], rows)}"
 
 
+def restore_point_cells(line: Line) -> dict[str, str]:
+    """Return the column of one run of restore_points.py, by the names of its rows."""
+    full = line["full"]
+    later = line["later"]
+    return {
+        "full dump: size, MB": number(full["bytes"] / 10**6),
+        "full dump: duration, s": number(full["seconds"]),
+        "full dump: writes lost, in seconds at the usual rate": f"{full['lost_s']:.1f}",
+        "full dump: longest write, ms": number(full["longest_ms"]),
+        "increments: stored bytes / changed bytes": ratio(line["stored_ratio"]),
+        "increments: duration, s": number(median(backup["seconds"] for backup in later)),
+        "increments: writes lost, %": f"{line['cost_percent']:.1f}",
+        "increments: longest write, ms": number(max(backup["longest_ms"] for backup in later)),
+        "whole chain: stored bytes / changed bytes": ratio(line["chain_stored_ratio"]),
+        "whole chain: writes lost, %": f"{line['chain_cost_percent']:.1f}",
+        "between backups: longest write, ms": number(max(backup["usual_longest_ms"] for backup in later)),
+        "`zkv admin restore` of the last point, s": number(line["restore_s"]),
+    }
+
+
+def restore_points() -> str:
+    columns = {f"{line['keys']:,} keys": restore_point_cells(line) for line in recorded("restore_points")}
+    names = next(iter(columns.values()), {})
+    return table(["", *columns], ([name, *(cells[name] for cells in columns.values())] for name in names))
+
+
 def idle() -> str:
     line = lines_of("idle", wal=True, secret=True)[-1]
     return paragraph(
@@ -657,6 +684,7 @@ def page() -> str:
         collections,
         large_shard,
         backup_delay,
+        restore_points,
         idle,
         scale,
         environment,
