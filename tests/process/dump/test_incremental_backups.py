@@ -69,6 +69,11 @@ def test_increments_are_small_read_no_chain_log_nothing_and_can_be_loaded(cluste
     assert [kv.get("key0"), kv.get("key1")] == ["second", KEYS["key1"]]
 
 
+def test_backup_that_outlasts_the_interval_is_followed_by_a_gap(cluster, kv, tmp_path, monkeypatch):
+    monkeypatch.setattr("zkv.data.backups.process.now_s", lambda: 100.0 * len(restore_points(tmp_path)))
+    assert process_for(cluster, tmp_path, every_s=5).step() == 1.0
+
+
 def test_cron_job_and_two_processes_continue_one_chain(cluster, kv, tmp_path):
     first, second = process_for(cluster, tmp_path), process_for(cluster, tmp_path)
     for process in (first, second, first):

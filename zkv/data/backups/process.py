@@ -4,8 +4,8 @@ Invariant: backups are removed only by the process that has just verified a newe
 the directory's lock since before it began that one. So a failed attempt removes nothing.
 
 The next backup is due one interval after the start of the schedule's newest good one, whichever process wrote it.
-Restarts therefore add no backups, and a second process of one schedule stands in for the first. Ages are
-measured in cluster time and waits on the boot clock, so setting a wall clock has no effect.
+Restarts therefore add no backups, and a second process of one schedule stands in for the first. Ages are measured in
+cluster time and waits on the boot clock, so setting a wall clock neither delays a backup nor adds one.
 """
 
 from __future__ import annotations
@@ -45,8 +45,11 @@ MAX_RETRY_S: Final = 600.0
 """The delay after a failure doubles up to this limit, or up to the interval if that is shorter."""
 DISK_REST_FACTOR: Final = 10
 """After a failure of the disk, the delay may exceed the interval, up to so many times the duration of the attempt."""
+GAP_S: Final = 1.0
+GAP_FRACTION: Final = 0.25
+"""Backups that outlast the interval leave the shorter of these gaps, in which primaries move and the lock is free."""
 STANDBY_S: Final = 2.0
-"""How much longer a process waits if another one made the last increment, which need not read the chain to go on."""
+"""How much longer a process waits if another one wrote the last link. That one can go on without reading the chain."""
 POLL_S: Final = 0.2
 """How long a report waits for a manager that is not listening."""
 _MAKE_ROOM: Final = "make room, for example by deleting the oldest backups, and keep fewer with --backup-keep"
@@ -212,7 +215,7 @@ class BackupProcess:
         log.log(level, "wrote and verified %s: %s in %.1f s", self._directory.path / backup.name, size, duration_s)
         self._checked = backup
         self._is_standby = False
-        self._due_s = started_s + self._every_s
+        self._due_s = max(started_s + self._every_s, now_s() + min(GAP_S, GAP_FRACTION * self._every_s))
         self.stored_bytes = link.bytes
         self._succeed(_good_backup(backup, link, duration_s))
         return backup
