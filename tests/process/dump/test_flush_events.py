@@ -46,7 +46,7 @@ def test_restore_to_the_printed_time_of_a_flush_undoes_it(cluster, tmp_path):
     flags = f"--manager={cluster.manager}", f"--secret={cluster.secret}"
     back_up = "admin", "backup", f"--backup-dir={tmp_path}", "--backup-every=1m", "--once", *flags
     with cluster.client(namespace="undone", timeout_s=WAIT_S) as kv:
-        kv.put("order:1", "paid")
+        kv.mput({"order:1": "paid", "bystander": "x" * 1000, "other": 1, "third": 1})  # no warning of a large loss
         succeed(*back_up)
         kv.flush("order:")
         succeed(*back_up)
