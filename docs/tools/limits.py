@@ -707,7 +707,7 @@ _IMPORT_AND_EXPORT: Final = Table(
         Limit(
             "a collection that is read atomically from Redis",
             f"{count(redis_reader.WHOLE_ITEMS)} items and about {size(load_batches.BATCH_BYTES)}",
-            "The import fails before it writes if the collection changes meanwhile.",
+            "Without `--follow`, the import fails before it writes if the collection changes meanwhile.",
         ),
     ),
 )

@@ -12,6 +12,7 @@ Invariants:
    one returns is thus never taken for a change. If such a server lacks most keys, the follower stops before it writes.
 3. The follower replaces and deletes only versions that it has written, or that the operator has given up at the start.
    It stops if it meets any other. After a write with an unknown outcome, it takes the key's next version for its own.
+   A collection that a program deletes between the check of its version and its replacement is created again.
 4. Once it has announced that it has caught up, it writes nothing. The verification compares Redis with a snapshot of
    the cluster that precedes the announcement, so programs may write to the cluster meanwhile.
 5. Memory is bounded, because the ledger, the values that are being copied and the snapshot are in temporary files.
@@ -24,6 +25,7 @@ tracking      the connection on which Redis names the keys that change
 source        reads keys and consumer groups from Redis
 target        reads a snapshot of the cluster, and writes keys if they have the expected versions
 ledger        what the copy holds, and which keys wait
+patches       finds the calls that update the copy of a large collection, so that it need not be written whole
 copying       brings the copies of some keys up to date
 verification  compares all keys of Redis with a snapshot
 follower      the phases of a run, and what happens after a failure

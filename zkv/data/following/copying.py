@@ -8,6 +8,7 @@ from typing import Final
 from zkv.core.operations import MISSING_VERSION, PLAIN_VALUE
 from zkv.core.protocol.collections import STREAM
 from zkv.data.following.ledger import ANY_VERSION, Entry, Ledger
+from zkv.data.following.patches import LEAST_ITEMS, Patches
 from zkv.data.following.scope import describe
 from zkv.data.following.source import Found, LiveRedis
 from zkv.data.following.states import State, agree
@@ -31,6 +32,7 @@ class Copier:
     def __init__(
         self,
         ledger: Ledger,
+        patches: Patches,
         target: Target,
         now_ms: Callable[[], int],
         notice: Callable[[str], None],
@@ -38,6 +40,7 @@ class Copier:
         accepts_losses: bool,
     ) -> None:
         self._ledger = ledger
+        self._patches = patches
         self._target = target
         self._now_ms = now_ms
         self._notice = notice
@@ -70,7 +73,7 @@ class Copier:
                 ((name, Entry(held[name], versions[name], groups.get(name))) for name in unchanged), now_ms
             )
             self._ledger.remove(versions.keys() - held.keys())
-            refused = self._write(found, outdated, groups, on_step)
+            refused = self._write(found, outdated, held, groups, on_step)
         self._ledger.remove_waiting(name for name in names if name not in refused)
         return [name for name in outdated if not agree(held.get(name), found.states.get(name), now_ms)]
 
@@ -92,13 +95,20 @@ class Copier:
         return versions
 
     def _write(
-        self, found: Found, versions: dict[bytes, int], groups: dict[bytes, bytes], on_step: Callable[[bytes], object]
+        self,
+        found: Found,
+        versions: dict[bytes, int],
+        held: dict[bytes, State],
+        groups: dict[bytes, bytes],
+        on_step: Callable[[bytes], object],
     ) -> set[bytes]:
         """Replace or delete the copies with these versions, and return the names of those that have others by now."""
         present = {name: version for name, version in versions.items() if name in found.states}
         written: dict[bytes, int] = {}
         try:
-            self._target.write(found.staged, present, written, on_step)
+            self._patch_large(found, present, held, written)
+            rest = {name: version for name, version in present.items() if name not in written}
+            self._target.write(found.staged, rest, written, on_step)
             deleted = self._target.delete({name: versions[name] for name in versions.keys() - present.keys()})
         except ZkvError:
             self._ledger.put(((name, _UNKNOWN) for name in versions), self._now_ms())
@@ -107,7 +117,30 @@ class Copier:
             entries = ((name, Entry(found.states[name], new, groups.get(name))) for name, new in written.items())
             self._ledger.put(entries, self._now_ms())
         self._ledger.remove(deleted)
+        self._patches.forget(name for name in deleted if held[name].length >= LEAST_ITEMS)
         return versions.keys() - written.keys() - {*deleted}
+
+    def _patch_large(
+        self, found: Found, versions: dict[bytes, int], held: dict[bytes, State], written: dict[bytes, int]
+    ) -> None:
+        """Add the collections that can be patched to `written`. If a patch ends halfway, update `versions` instead."""
+        large = self._target.by_stored_key(name for name in versions if found.states[name].length >= LEAST_ITEMS)
+        if not large:
+            return
+        with found.staged.read() as reading:
+            for copy in reading.collections:
+                name = large.get(copy.key)
+                if name is None:
+                    continue
+                patch = self._patches.prepare(name, held.get(name), copy)
+                if patch:
+                    versions[name], is_complete = self._target.patch(name, versions[name], patch, found.states[name])
+                    if is_complete:
+                        written[name] = versions[name]
+                    else:
+                        halfway = Entry(held[name]._replace(digest=b""), versions[name])
+                        self._ledger.put([(name, halfway)], self._now_ms())
+                self._patches.keep(name, found.states[name])
 
     def _check_losses(self, losses: list[str]) -> None:
         if losses and not self._accepts_losses:

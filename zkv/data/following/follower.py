@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Protocol
 
 from zkv.data.following.copying import Copier, Diverged
 from zkv.data.following.ledger import ANY_VERSION, Entry, Ledger, Overlap
+from zkv.data.following.patches import Patches
 from zkv.data.following.scope import describe
 from zkv.data.following.source import LiveRedis, Origin, connected
 from zkv.data.following.states import EXPIRY_TOLERANCE_MS
@@ -87,7 +88,9 @@ class Follower:
         self._now_ms = origin.now_ms
         self._ledger = Ledger(db)
         self._target = Target(kv, origin.scope, origin.now_ms)
-        self._copier = Copier(self._ledger, self._target, self._now_ms, operator.notice, accepts_losses=accepts_losses)
+        self._copier = Copier(
+            self._ledger, Patches(db), self._target, self._now_ms, operator.notice, accepts_losses=accepts_losses
+        )
         self._verification = Verification(db, self._now_ms, self._report)
         self.has_begun = False
         """Whether the follower may have written."""

@@ -3,21 +3,31 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
+from uuid import uuid4
 
+import msgpack
+
+from zkv.client.collections.calls import step_replies
 from zkv.client.collections.stored_items import Item
 from zkv.client.operations.raw_ops import raise_errors, raw_plan
 from zkv.client.plans import FetchMap
 from zkv.core import operations
 from zkv.core.client.results import OpResult
+from zkv.core.keys import internal_key
 from zkv.core.namespaces import Key
 from zkv.core.operations import MISSING_VERSION
 from zkv.core.protocol import ttls, wire
-from zkv.core.protocol.replacements import CONDITIONS_VERSION
+from zkv.core.protocol.collections import ALONE, STREAM, header_of
+from zkv.core.protocol.messages import packed
+from zkv.core.protocol.replacements import CONDITIONS_VERSION, has_failed
+from zkv.core.protocol.steps import Op, Read, TransactionStep
+from zkv.core.shardmap import shard_of
 from zkv.data.dump_source.exact_copy import ExactCopy
 from zkv.data.dumping.cluster import dump
+from zkv.data.following.patches import Patch
 from zkv.data.following.scope import Scope
 from zkv.data.following.states import State, states_of
 from zkv.data.loading.batches import LoadBatch
@@ -25,7 +35,7 @@ from zkv.data.loading.rebuilding import Copy
 from zkv.data.loading.replacing import Replacer
 from zkv.data.loading.source import Source
 from zkv.data.tally import LoadTally
-from zkv.errors import Unsupported
+from zkv.errors import Unsupported, ZkvError
 
 if TYPE_CHECKING:
     from zkv.client import Client
@@ -44,6 +54,10 @@ class Target:
         self._kv._run(FetchMap(None))
         if self._kv._shared_state().cluster_version < CONDITIONS_VERSION:
             raise Unsupported("--follow needs this release on all nodes: finish the upgrade first")
+
+    def by_stored_key(self, names: Iterable[bytes]) -> dict[Key, bytes]:
+        """Return some names under their stored keys."""
+        return {self._scope.stored_key_of(name): name for name in names}
 
     def snapshot(self, after_cut: Callable[[], object]) -> Iterator[tuple[bytes, State]]:
         """Yield all copies as of one moment. `after_cut` is called as soon as that has passed, and then repeatedly."""
@@ -82,7 +96,7 @@ class Target:
         `written` gets the new versions, even if the call then fails. `on_item` gets the name of each item's collection,
         and may raise an exception, which leaves that copy as it was.
         """
-        names = {self._scope.stored_key_of(name): name for name in versions}
+        names = self.by_stored_key(versions)
         expected = {key: versions[name] for key, name in names.items()}
 
         def record(key: Key, version: int) -> None:
@@ -104,6 +118,38 @@ class Target:
             replacer = Replacer(self._kv.manager, self._now_ms, LoadTally(), if_absent=True, timeout_s=None)
             replacer.on_replaced = record
             self._kv._run(replacer.write(copies))
+
+    def patch(self, name: bytes, version: int, patch: Patch, new: State) -> tuple[int, bool]:
+        """Apply a patch to a copy with this version. Return its last version from here, and whether it is complete."""
+        key = self._scope.stored_key_of(name)
+        for call in patch.calls:
+            reply = self._atomically(key, version, Op(operations.COLLECTION, key, call, operand=ALONE))
+            if reply is None:
+                return version, False
+            version = reply.version
+            if new.kind == STREAM and has_failed(msgpack.unpackb(call)[0], msgpack.unpackb(reply.value)):
+                return version, False
+        ttl_ms = max(1, new.expires_ms - self._now_ms()) if new.expires_ms else 0
+        reply = self._atomically(key, version, Op(operations.TOUCH, key, ttl_ms=ttl_ms))
+        if reply is None:
+            return version, False
+        (stored,) = self._run(operations.GET, [key])
+        header = header_of(stored.value)
+        return reply.version, header is not None and header.length == patch.length
+
+    def _atomically(self, key: Key, version: int, op: Op) -> OpResult | None:
+        """Execute an operation if its key has a version. Return its result and the key's version, or else None."""
+        shard = shard_of(key, len(self._kv._run(FetchMap(None)).shards))
+        step = TransactionStep([Read(key, version)], ranges=[], ops=[op, Op(operations.EXISTS, key)])
+        keys = [internal_key(shard, uuid4().bytes)]
+        plan = raw_plan(self._kv, operations.ATOMIC, keys, values=[packed(step)], shards=[shard], stored=True)
+        (reply,) = self._kv._run(plan)
+        if isinstance(reply, ZkvError) and reply.outcome_unknown:
+            raise reply
+        if isinstance(reply, ZkvError) or reply.status != wire.OK:
+            return None
+        result, afterwards = step_replies(reply)
+        return result._replace(version=afterwards.version)
 
     def _put(self, batch: LoadBatch, expected: Mapping[Key, int], record: Callable[[Key, int], None]) -> None:
         now_ms = self._now_ms()
