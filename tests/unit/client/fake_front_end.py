@@ -4,7 +4,7 @@ from collections.abc import Generator
 from typing import Any
 
 from tests.unit.core.client.harness import ClientHarness
-from zkv.client.plans import Begin, Cancel, FetchMap, Many, Pause, WaitAny
+from zkv.client.plans import AnnounceFlush, Begin, Cancel, FetchMap, Many, Pause, WaitAny
 from zkv.client.translate import call_of, outcome_of
 from zkv.core.client.calls import Call
 from zkv.values import TYPED
@@ -72,7 +72,7 @@ class FakeFrontEnd:
                     self.pauses.append(step.seconds)
                 elif type(step) is Cancel:
                     self.cancelled += step.pending
-                else:
+                elif type(step) is not AnnounceFlush:
                     raise AssertionError(f"a step of kind {type(step)}")
                 step = steps.send(outcome)
         except StopIteration as end:
