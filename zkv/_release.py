@@ -59,7 +59,7 @@ FOR_TOOLS: Final = (
 FOR_TRANSFERS: Final = (
     *FOR_TOOLS,
     *FOR_STATUS,
-    *_modules("cli.commands", "client.export_steps client.import_steps load_steps restore_steps"),
+    *_modules("cli.commands", "client.export_steps client.follow_steps client.import_steps load_steps restore_steps"),
     *_modules("data", "atomic_file dumping.cluster dumping.saving exporting"),
     *_modules("data.resharding", "dumping loading"),
 )

@@ -13,6 +13,7 @@ importing/    records in a foreign format as the source of a load
 csv/          reads records from tables
 json/         reads and writes records as JSON
 redis/        reads records from Redis, and writes them to it
+following/    keeps the copy of a live Redis up to date
 exporting     reads the records of an export from a snapshot
 backups/      automatic backups
 restoring/    makes the keys what they were at a restore point

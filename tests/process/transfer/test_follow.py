@@ -441,7 +441,7 @@ def test_outage_of_the_cluster_is_outlasted(source, follow):
             cluster.pause("server1")
             following.reaches("reconnecting")
             stack.close()
-        following.until(lambda: kv.get("visits").value == source.get("visits").decode(), "it follows again")
+        following.until(lambda: kv.mget(["visits"]) == [source.get("visits").decode()], "it follows again")
         following.finish()
         assert len(kv.deque("list")) == source.llen("list")
 

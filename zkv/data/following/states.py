@@ -47,14 +47,14 @@ def states_of(reading: Reading) -> Iterator[tuple[Key, State]]:
         yield copy.key, _state(copy.kind, _facts(copy.kind, copy.items()), copy.expires_ms)
 
 
-def agree(one: State | None, other: State | None, now_ms: int, tolerance_ms: int = EXPIRY_TOLERANCE_MS) -> bool:
+def agree(first: State | None, second: State | None, now_ms: int, tolerance_ms: int = EXPIRY_TOLERANCE_MS) -> bool:
     """Return whether two states of a key differ in no more than the time of their expiry. None means missing."""
-    if one is None or other is None:
-        present = one or other
+    if first is None or second is None:
+        present = first or second
         return present is None or 0 < present.expires_ms <= now_ms + tolerance_ms
-    if (one.kind, one.digest) != (other.kind, other.digest):
+    if (first.kind, first.digest) != (second.kind, second.digest):
         return False
-    earlier, later = sorted((one.expires_ms, other.expires_ms))
+    earlier, later = sorted((first.expires_ms, second.expires_ms))
     if not earlier:
         return not later
     return later - earlier <= tolerance_ms or earlier > now_ms + _DISTANT_MS

@@ -15,5 +15,6 @@ queue        queue list, counts, jobs, dead, show, revive, discard, put, cancel
 queue_output prints queues, consumer groups and their jobs
 transfer     export, import
 import_steps stages the input of import, and loads it
+follow_steps runs import --follow, and prints its progress
 export_steps plans an export to Redis, and writes it
 """
