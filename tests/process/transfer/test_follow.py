@@ -390,7 +390,7 @@ def test_write_after_catching_up_is_never_copied_and_fails_the_verification_only
     kv.put("k1", "new") if side == "zkv" else source.set("k1", "new")
     following.process.send_signal(signal.SIGCONT)
     following.ends(0 if side == "zkv" else 5)
-    assert kv.get("k1").value == ("new" if side == "zkv" else "old")
+    assert kv.get("k1") == ("new" if side == "zkv" else "old")
 
 
 def test_writer_that_keeps_running_prevents_the_cutover(source, follow):
