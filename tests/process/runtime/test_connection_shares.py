@@ -8,7 +8,7 @@ import zmq
 
 from tests.process.support import WAIT_S, cluster_of_module, eventually
 from tests.support.direct import greeted, hello
-from zkv import ZkvError
+from zkv import Client, ZkvError
 from zkv.core.limits import DIRECT_CONNECTIONS
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import DirectPort, read
@@ -101,6 +101,8 @@ def test_user_that_leaks_connections_is_told_so_and_others_connect(cluster, user
 def test_client_of_a_user_without_a_share_says_why_it_fails(cluster, users, stack):
     leak_connections(stack, limited(stack, cluster, "manager"), users["wiki"])
     with cluster.client(secret=users["wiki"], namespace="wiki") as kv:
+        assert kv.get("a") is None, "a client that knows the nodes starts from those"
+    with Client(cluster.manager, secret=users["wiki"], namespace="wiki") as kv:
         with pytest.raises(ZkvError, match="the user wiki has used up its share"):
             kv.get("a")
         stack.close()
