@@ -98,10 +98,11 @@ def test_user_that_leaks_connections_is_told_so_and_others_connect(cluster, user
     eventually(lambda: not refusal_of(endpoint, users["shop"]), "the share is given back")
 
 
-def test_client_of_a_user_without_a_share_says_why_it_fails(cluster, users, stack):
+def test_client_of_a_user_without_a_share_says_why_it_fails(cluster, users, stack, monkeypatch):
     leak_connections(stack, limited(stack, cluster, "manager"), users["wiki"])
     with cluster.client(secret=users["wiki"], namespace="wiki") as kv:
         assert kv.get("a") is None, "a client that knows the nodes starts from those"
+    monkeypatch.setattr("zkv.runtime.client.shared_connections.local_nodes", lambda _: [])  # as on another machine
     with Client(cluster.manager, secret=users["wiki"], namespace="wiki") as kv:
         with pytest.raises(ZkvError, match="the user wiki has used up its share"):
             kv.get("a")
