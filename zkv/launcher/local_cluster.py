@@ -142,6 +142,7 @@ class LocalCluster:
 
         `backup_dir` turns on automatic backups (docs/operating/backup.md). `backup_every` is their interval, in seconds
         or as text such as `"15m"`, and defaults to a minute. `backup_keep` is the number of restore points to keep.
+        If you give it without an interval, the backups are hourly.
 
         `secure` encrypts all connections and admits only peers that have the cluster's secret
         (docs/operating/security.md). It is on by default if there is a `data_dir`, unless ZKV_INSECURE=1 is set. A

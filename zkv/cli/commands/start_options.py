@@ -13,7 +13,7 @@ from zkv.cli.common.backup_options import backup_options
 from zkv.cli.common.launcher_context import run_dir_option
 from zkv.cli.common.options import UserPath, setting_options
 from zkv.cli.common.times import Time
-from zkv.core.backups import DEFAULT_EVERY_S
+from zkv.core.backups import DEFAULT_EVERY_S, FULL_EVERY_S
 from zkv.core.durations import exact_duration
 from zkv.core.locations import GATEWAY_NAMESPACE
 from zkv.core.settings import SECRET_ENV, ClusterSettings
@@ -345,7 +345,9 @@ _OPTIONS: Final[tuple[Callable[[Any], Any], ...]] = (
         help="Like --gateway, with this value for its --hold. With never, Redis clients get errors during an outage "
         "instead of waiting for its end.  [default: always]",
     ),
-    backup_options(default_every=exact_duration(DEFAULT_EVERY_S)),
+    backup_options(
+        default_every=f"{exact_duration(DEFAULT_EVERY_S)}, or {exact_duration(FULL_EVERY_S)} with --backup-keep"
+    ),
     click.option("--no-backup", is_flag=True, help="Turn off the --backup-dir of the last start."),
     remote_options,
     run_dir_option,

@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from zkv.core.backups import DEFAULT_KEEP, BackupSchedule
+from zkv.core.backups import FULL_EVERY_S, BackupSchedule
 from zkv.core.durations import exact_duration
 from zkv.errors import SettingError
 from zkv.runtime.files.places import expand_home
@@ -50,8 +50,10 @@ def resume_backups(given: BackupOptions, last: BackupSchedule | None, *, is_copy
         if not path:
             raise SettingError(f"backup_dir must name a directory, not {given.directory!r}")
         changes["directory"] = os.path.abspath(expand_home(path))
-    if last is not None and last.keep == DEFAULT_KEEP and given.every_s not in (None, last.every_s):
-        # A plan may have recorded this number as a default. At a short interval, it would cover only minutes.
+    # A count that was meant for hourly backups would cover only minutes at a short interval.
+    if last is None and given.keep is not None:
+        changes.setdefault("every_s", FULL_EVERY_S)
+    if last is not None and given.every_s is not None and given.every_s < min(last.every_s or 0, FULL_EVERY_S):
         last = replace(last, keep=None)
     schedule = BackupSchedule(**changes) if last is None else replace(last, **changes)
     if given.directory is not None:  # an inherited directory that fails must not keep the cluster from starting

@@ -209,6 +209,17 @@ def test_stored_hourly_schedule_stays_and_does_not_limit_a_shorter_interval_to_2
     assert [spec_of_command(tmp_path, each).backup.kept_count for each in options] == [None, 24, 24]
 
 
+@pytest.mark.parametrize(("every", "kept_count"), [("1m", None), ("1h", 48), ("2h", 48), ("1d", 48)])
+def test_stored_count_is_not_applied_to_increments_at_a_shorter_interval(tmp_path, every, kept_count):
+    store_backups(tmp_path, 7200.0, 48)
+    assert spec_of_command(tmp_path, f"--backup-every {every}").backup.kept_count == kept_count
+
+
+def test_count_without_an_interval_means_hourly_backups(tmp_path):
+    backup = spec_of_command(tmp_path, "--backup-dir b --backup-keep 48").backup
+    assert (backup.every_s, backup.kept_count) == (3600, 48)
+
+
 def test_unusable_backup_directory_stops_a_start_only_if_it_was_given(tmp_path):
     stored = store_backups(tmp_path)
     (tmp_path / "backups").touch()
