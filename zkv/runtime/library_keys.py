@@ -44,6 +44,7 @@ LIBRARY_KEYS: Final = (
     LibraryKey("huey", r"^huey\.results\.", excess=HALF_EXCESS),
     LibraryKey("PyTorch", r"^torchrun:", is_never_evicted=True),
     LibraryKey("Optuna", r"^optuna:", is_never_evicted=True),
+    LibraryKey("zkv", r"^zkv:restore(?::all)?\Z", excess=WHOLE_EXCESS),  # precedes the deletes of a restore
 )
 
 

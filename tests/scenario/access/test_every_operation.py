@@ -97,7 +97,7 @@ def other_cases(world, namespace, form):
         *(Order(op, [key], None, [0]) for op in ops.CACHED_READS),
         Order(ops.GET, [key, row]),
         Order(ops.HOLD, [key], [1], [0]),
-        *(Order(op, [key], None, [0], [0]) for op in (ops.SIZE, ops.ROOM, ops.SPACE)),
+        *(Order(op, [key], None, [0], [0]) for op in (ops.SIZE, ops.WAITERS, ops.ROOM, ops.SPACE)),
         Order(ops.RANGE, [partition], [END], [20]),
         *(Order(ops.SCAN, [prefix], [mode], [0], [0]) for mode in range(1 << wire.SCAN_MODE_BITS)),
         Order(ops.SCAN, [whole], [wire.FOR_DUMP | wire.SCAN_FROZEN], [0], [0]),

@@ -29,6 +29,7 @@ QUESTIONS = {
     "queues": Order(ops.QUEUES, [""], None, [0], [0]),
     "groups": Order(ops.GROUPS, [""], None, [0], [0]),
     "size": Order(ops.SIZE, [KEY], None, [0], [0]),
+    "waiters": Order(ops.WAITERS, [KEY], None, [0], [0]),
 }
 
 

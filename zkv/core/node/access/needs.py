@@ -198,7 +198,7 @@ DECLARATIONS: Final[dict[int, Declaration]] = {
     **_declare(_room, "ROOM SPACE"),
     **_declare(_calls, "COLLECTION EVALUATE DRAFT SERIES READ_SERIES REPLACE"),
     **_declare(_ranges, "RANGE"),
-    **_declare(_sizes, "SIZE"),
+    **_declare(_sizes, "SIZE WAITERS"),
     **_declare(_scans, "SCAN"),
     **_declare(_prefixes, "SURVEY"),
     **_declare(_watches, "WATCH"),

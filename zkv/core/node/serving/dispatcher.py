@@ -117,7 +117,7 @@ class Dispatcher:
             "hold": HoldHandler(admission, self.read_holds),
             "collection": CollectionHandler(admission, self.collections),
             "queue list": QueueListHandler(admission),
-            "usage": UsageHandler(admission, usage),
+            "usage": UsageHandler(admission, usage, self.item_waits),
         }
 
     def receive(self, arrival: QueuedFrame) -> None:

@@ -161,6 +161,11 @@ class ItemWaits:
             assert self._lines or not self.by_key, "a key still has listeners after the last line has ended"
         return True
 
+    def count_waiters(self, key: Key) -> int:
+        """Return the number of waiters in all lines of a collection."""
+        listeners = self.by_key.get(key)
+        return sum(len(self._lines[topic].waiters) for topic in listeners.topics) if listeners else 0
+
     @property
     def has_groups(self) -> bool:
         """Whether a worker of a consumer group waits."""

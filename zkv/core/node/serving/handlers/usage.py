@@ -1,4 +1,4 @@
-"""Serve USAGE, SIZE, ROOM and SPACE (`zkv.core.protocol.usage`). A user sees only what it may read (SAFETY 56)."""
+"""Serve the operations of `zkv.core.protocol.usage`. A user sees only what it may read (SAFETY 56)."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission
 from zkv.core.node.serving.handlers.base import RequestHandler
+from zkv.core.node.waits.item_waits import ItemWaits
 from zkv.core.protocol import fields, wire
 from zkv.core.protocol.usage import NAMESPACES_LIMIT, Keyspace, NodeTotals, NodeUsage, Room
 from zkv.core.protocol.wire import Malformed
@@ -21,9 +22,10 @@ from zkv.core.quotas import NO_POLICY
 class UsageHandler(RequestHandler):
     """Serves the figures of the node, and the sizes of single keys."""
 
-    def __init__(self, admission: Admission, reporter: UsageReporter) -> None:
+    def __init__(self, admission: Admission, reporter: UsageReporter, item_waits: ItemWaits) -> None:
         super().__init__(admission)
         self._reporter = reporter
+        self._item_waits = item_waits
         self._storage = self.state.storage
 
     def validate(self, request: ClientRequest) -> ClientRequest:
@@ -53,6 +55,8 @@ class UsageHandler(RequestHandler):
                 reply.set_status(at, wire.NOT_READY if is_primary else wire.MOVED)
             elif request.op == operations.SIZE:
                 values[at] = self._size_of(shard, key)
+            elif request.op == operations.WAITERS:
+                values[at] = self._item_waits.count_waiters(key)
             elif request.op == operations.SPACE:
                 values[at] = None if fields.is_confined(request.operands) else state.wal.write_bytes
             elif request.op == operations.ROOM:
