@@ -146,7 +146,7 @@ def _check_dump(path: Path) -> dict[str, Any]:
         return result | {"ok": False, "faults": [str(error)]}
     except OSError as error:
         return result | {"ok": False, "faults": [f"{path} cannot be read: {error.strerror}"]}
-    return result | {"ok": True, "faults": [], **dump_fields(contents)}
+    return result | {"ok": True, "faults": [], "half_restored": bool(contents.half_restored), **dump_fields(contents)}
 
 
 def _is_archive(path: Path) -> bool:
@@ -249,6 +249,8 @@ def _date(time_ms: int) -> str:
 
 
 def _describe(result: dict[str, Any]) -> list[str]:
+    from zkv.data.format.restore_marks import HALF_RESTORED
+
     lines = []
     for node in result.get("nodes", ()):
         held = f"{counted(node['keys'], 'key')} in {counted(node['shards'], 'shard')}, {byte_count(node['bytes'])}"
@@ -262,6 +264,8 @@ def _describe(result: dict[str, Any]) -> list[str]:
             f"Dumped at: {_date(result['date_ms'] or result['cluster_ms'])}",
             f"Namespaces: {describe_namespaces(result['namespaces'])}",
         ]
+    if result.get("half_restored"):
+        lines.append(f"Warning: the dump {HALF_RESTORED}.")
     lines += [f"Fault: {fault}" for fault in result["faults"]]
     if result.get("missing_shards") and any(node["keys"] or node["stale_keys"] for node in result["nodes"]):
         lines.append("If nodes have older copies of them, start the cluster and follow `zkv status`.")

@@ -40,7 +40,8 @@ from zkv.data.dump_source.checks import check_limits, count
 from zkv.data.dump_source.preview import Preview, preview
 from zkv.data.dump_source.selection import Selection
 from zkv.data.dump_source.source import DumpSource, open_verified
-from zkv.data.format.summary import OnProgress
+from zkv.data.format.restore_marks import HALF_RESTORED
+from zkv.data.format.summary import NO_NAMESPACE, OnProgress
 from zkv.data.loading.room import RoomCheck
 from zkv.data.loading.times import ClusterTime, origin_time
 from zkv.data.loading.writing import load
@@ -110,6 +111,8 @@ def _open(stack: ExitStack, options: LoadOptions) -> DumpSource:
 
 def _dry_run(options: LoadOptions, dump: DumpSource, find_cluster: Callable[[], str]) -> Outcome:
     """Compare the dump with the cluster. If that fails, only count its keys, because a dry run needs no cluster."""
+    for loss in _describe_half_restored(dump):
+        echo(f"Warning: {loss}", err=True)
     compared = None
     lack_of_room = None
     try:
@@ -126,6 +129,14 @@ def _dry_run(options: LoadOptions, dump: DumpSource, find_cluster: Callable[[], 
         with _key_bar("counted", options.json_) as show:
             return Outcome(count(dump, show), compared, obstacle=obstacle, lack_of_room=lack_of_room)
     return Outcome(compared.outcome, compared, lack_of_room=lack_of_room)
+
+
+def _describe_half_restored(dump: DumpSource) -> list[str]:
+    """Return a warning if the dump was made during an unfinished restore of the selected namespace."""
+    marked = dump.contents.half_restored
+    if dump.selection.is_partial:
+        marked &= {None, dump.selection.namespace or NO_NAMESPACE}
+    return [f"the dump {HALF_RESTORED}: `zkv admin points` shows the earlier backups"] if marked else []
 
 
 def _require_response(manager: str, timeout_s: float) -> None:
@@ -205,7 +216,7 @@ class _Steps:
     def _confirm(self, compared: Preview) -> bool:
         """Show what the load would overwrite, and do what `confirm_load` does."""
         options = self._options
-        losses = self.early_trims()
+        losses = _describe_half_restored(self._dump) + self.early_trims()
         if compared.overwritten and not options.yes:
             echo(describe_preview(compared), err=options.json_)
         return confirm_load(

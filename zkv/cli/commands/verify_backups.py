@@ -8,6 +8,7 @@ from typing import Any
 
 from zkv.data.backups.points import RestorePoint, point_of_increment, restore_points
 from zkv.data.backups.verifying import Fault, find_faults
+from zkv.data.format.restore_marks import HALF_RESTORED
 from zkv.errors import UsageError
 from zkv.runtime.wal.verify import node_directories
 from zkv.text.cluster import local_time
@@ -30,7 +31,8 @@ def check_points(path: Path, points: Sequence[RestorePoint]) -> tuple[dict[str, 
     """Verify the points, and return the result as the fields of JSON and as lines of text."""
     faults = find_faults(points)
     broken = {point.path for fault in faults for point in fault.points}
-    good = [point for point in points if point.path not in broken]
+    half_restored = [point for point in points if point.backup.is_half_restored]
+    good = [point for point in points if point.path not in broken and not point.backup.is_half_restored]
     last = max(good, key=lambda point: point.date_ms, default=None)
     result = {
         "path": str(path),
@@ -39,11 +41,16 @@ def check_points(path: Path, points: Sequence[RestorePoint]) -> tuple[dict[str, 
         "faults": list(map(_describe, faults)),
         "points": len(points),
         "broken_points": [point.number for point in points if point.path in broken],
+        "half_restored_points": [point.number for point in half_restored],
         "last_good": str(last.path) if last else None,
         "keys": last.keys if last else None,
         "date_ms": last.date_ms if last else None,
     }
     lines = [f"Fault: {_describe(fault)}" for fault in faults]
+    if half_restored:
+        first = half_restored[0]
+        others = f" The same holds for {counted(len(half_restored) - 1, 'later point')}." if half_restored[1:] else ""
+        lines.append(f"Warning: point {first.number}, of {local_time(first.date_ms)}, {HALF_RESTORED}.{others}")
     summary = f"{len(good)} of {counted(len(points), 'restore point')} can be restored."
     if last:
         summary += f" The last is number {last.number}, of {local_time(last.date_ms)}: {counted(last.keys, 'key')}."

@@ -48,6 +48,7 @@ class Written(NamedTuple):
     lineage: int
     date_ms: int
     """A date just after the cut."""
+    is_half_restored: bool = False
 
 
 class Added(NamedTuple):
@@ -153,11 +154,12 @@ class BackupDirectory:
         """
         unverified = self.path / UNVERIFIED_FILE
         try:
-            lineage, date_ms = self._write(unverified, write)
+            lineage, date_ms, is_half_restored = self._write(unverified, write)
             link = self.verify(UNVERIFIED_FILE)._replace(date_ms=date_ms)
             history = self.history(link.head.cluster, schedule)
             is_link = policy is not None and policy.is_incremental
-            new = history.next_backup(link, lineage, is_link=is_link, parent=None if link.parent is None else after)
+            parent = None if link.parent is None else after
+            new = history.next_backup(link, lineage, is_link=is_link, parent=parent, is_half_restored=is_half_restored)
             keeps_day = policy is not None and policy.kept_count is None
             with self._timer:
                 if schedule:

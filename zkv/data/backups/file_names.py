@@ -14,7 +14,8 @@ start of a chain for one of its own backups, which it might remove.
 Backups are ordered by their numbers, because a clock can jump. The date is that of the cut. The keys and bytes are
 those of the whole restore point, without the attempts that a dump has abandoned. The name of a *manual* backup ends
 with `-manual.zkv`. Such a backup belongs to no schedule, so it is neither counted, compared nor removed. A name that
-lacks both the schedule and that ending is of a scheduled backup whose schedule is unknown.
+lacks both the schedule and that ending is of a scheduled backup whose schedule is unknown. A backup that has the mark
+of an unfinished restore has `-halfrestored` after its bytes.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _MILLISECOND: Final = timedelta(milliseconds=1)
 _NAME: Final = re.compile(
     r"zkv-(?P<number>[0-9]{6,})-(?P<utc>[0-9]{8}T[0-9]{6}(?P<fraction>\.[0-9]{3})?Z)"
     r"-(?P<cluster>[0-9a-f]{16})-(?P<lineage>[0-9a-f]{8})(?:-(?P<schedule>[0-9a-f]{8}))?"
-    r"-(?P<keys>[0-9]+)keys-(?P<bytes>[0-9]+)bytes"
+    r"-(?P<keys>[0-9]+)keys-(?P<bytes>[0-9]+)bytes(?P<half_restored>-halfrestored)?"
     rf"(?:(?P<manual>-manual)?\.zkv|-after(?P<parent>[0-9]{{6,}}){re.escape(INCREMENT_SUFFIX)})"
 )
 
@@ -56,6 +57,7 @@ class Backup(NamedTuple):
     parent: int | None
     """The number of the link that an increment continues, or None for a full dump."""
     is_protected: bool = False
+    is_half_restored: bool = False
 
     @property
     def is_full(self) -> bool:
@@ -87,10 +89,13 @@ def name_of(
     schedule: str = "",
     *,
     parent: int | None = None,
+    is_half_restored: bool = False,
 ) -> str:
     """Return the name of a backup, which is manual if it has no `schedule`. `utc` is from `utc_of`."""
     start = f"zkv-{number:06}-{utc}-{cluster:016x}-{lineage:08x}"
     size = f"{keys}keys-{data_bytes}bytes"
+    if is_half_restored:
+        size += "-halfrestored"
     if not schedule:
         return f"{start}-{size}-manual.zkv"
     if parent is None:
@@ -119,4 +124,5 @@ def parse_name(name: str) -> Backup | None:
         schedule=found["schedule"] or "",
         is_link=bool(found["fraction"]),
         parent=int(found["parent"]) if found["parent"] else None,
+        is_half_restored=bool(found["half_restored"]),
     )

@@ -24,11 +24,23 @@ class History:
         """Number of backups of other clusters."""
         self._last_number = backups[-1].number if backups else 0
 
-    def next_backup(self, link: Link, lineage: int, *, is_link: bool, parent: int | None) -> Backup:
+    def next_backup(
+        self, link: Link, lineage: int, *, is_link: bool, parent: int | None, is_half_restored: bool
+    ) -> Backup:
         """Return the backup that a verified file becomes."""
         utc = utc_of(link.date_ms, is_link=is_link)
         number = 1 + max(self._last_number, parent or 0)  # an operator may have just deleted the parent
-        name = name_of(number, utc, self.cluster, lineage, link.keys, link.data_bytes, self.schedule, parent=parent)
+        name = name_of(
+            number,
+            utc,
+            self.cluster,
+            lineage,
+            link.keys,
+            link.data_bytes,
+            self.schedule,
+            parent=parent,
+            is_half_restored=is_half_restored,
+        )
         backup = parse_name(name)
         assert backup is not None
         return backup

@@ -30,6 +30,7 @@ def point_fields(point: RestorePoint) -> dict[str, Any]:
         "missing": point.missing,
         "manual": backup.is_manual,
         "protected": backup.is_protected,
+        "half_restored": backup.is_half_restored,
     }
 
 
@@ -71,6 +72,8 @@ def _kind(point: RestorePoint) -> str:
         words.append("manual")
     if point.backup.is_protected:
         words.append("protected")
+    if point.backup.is_half_restored:
+        words.append("HALF-RESTORED")
     if point.missing is not None:
         words.append(f"UNUSABLE: number {point.missing} is missing")
     return ", ".join(words)

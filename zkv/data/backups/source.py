@@ -9,9 +9,11 @@ from typing import Any, Final
 
 from zkv.client import Client
 from zkv.core.dates import TimeAndDate
+from zkv.core.protocol import wire
 from zkv.data.backups.directory import Written
 from zkv.data.dumping.cluster import Dumped, dump
-from zkv.data.format import Sink
+from zkv.data.format import Entries, Sink
+from zkv.data.format.restore_marks import marked_namespaces
 from zkv.data.increments.baseline import Baseline
 from zkv.data.increments.making import back_up
 from zkv.errors import Unavailable
@@ -47,13 +49,19 @@ class ClusterSource:
     def write_dump(self, sink: Sink) -> Written:
         """Write a dump of all namespaces that stands alone. Unlike a link, it needs no memory for the keys."""
         cut_dates_ms: dict[int, int] = {}
+        marked: set[str | None] = set()
 
         def note_date(progress: Dumped) -> None:
             cut_dates_ms.setdefault(progress.restarts, wall_us() // 1000 + 1)  # each new cut restarts a snapshot
 
+        def note_marks(page: Entries) -> Entries:
+            marked.update(marked_namespaces(wire.pack(page.keys)))
+            return page
+
+        now = self.now
         with self._client() as kv:
-            done = dump(kv, sink, cluster_ms=self.now.cluster_ms, date_ms=self.now.date_ms, show=note_date)
-        return Written(self._read_lineage(self._link.status()), cut_dates_ms[done.restarts])
+            done = dump(kv, sink, cluster_ms=now.cluster_ms, date_ms=now.date_ms, show=note_date, narrow=note_marks)
+        return Written(self._read_lineage(self._link.status()), cut_dates_ms[done.restarts], bool(marked))
 
     def write_link(self, sink: Sink, baseline: Baseline | None) -> Written:
         """Write the increment after `baseline`, or else a dump of all namespaces that begins a chain."""
@@ -63,7 +71,8 @@ class ClusterSource:
         lineage = self._read_lineage(self._link.status())
         if link.parent is not None and lineage != self.lineage:
             raise Unavailable("shards were reset or adopted during the backup, so the next one is a full dump")
-        return Written(lineage, link.date_ms)
+        is_half_restored = any(marked_namespaces(shard.packed_keys) for shard in self.next_baseline.shards)
+        return Written(lineage, link.date_ms, is_half_restored)
 
     def _client(self) -> Client:
         if self._lost_shards:

@@ -16,11 +16,10 @@ from zkv.client.locks.stamp import STAMP_PREFIX
 from zkv.client.namespaces import stored_key
 from zkv.core.keys import is_tuple, partitions_starting_with
 from zkv.core.namespaces import MARKER, Key, split
+from zkv.data.format.restore_marks import RESTORE_MARK
 from zkv.data.format.summary import NO_NAMESPACE
 from zkv.migrations.old_job_format import owners_of
 
-RESTORE_MARK: Final = "zkv:restore"
-"""The key that says that a restore has not finished (`zkv.data.restoring.marks`)."""
 _COORDINATION_NAME: Final = re.compile(
     rf"(?:{MARKER}[^:]*:)?"
     rf"(?:{LOCK_PREFIX}|{STAMP_PREFIX}|{caching.PREFIX}.*:claim\Z|zkv:canary:|zkv:drill\Z"

@@ -21,7 +21,7 @@ The writer always uses format 4. The reader also accepts the lower formats, whic
 A dump of a lower format may contain an upgrade block, which raises the format of the blocks that follow.
 
 This package has the names of its modules: `blocks` defines what the `reader` and the `writer` share.
-`summary`, which is the first of the two readings, is imported by its own name.
+`summary`, which is the first of the two readings, and `restore_marks` are imported by their own names.
 """
 
 # ruff: noqa: F403

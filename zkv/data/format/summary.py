@@ -6,10 +6,11 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from zkv.core.namespaces import Key, split
+from zkv.core.namespaces import MARKER_BYTES, Key, split
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import STREAM, header_of
 from zkv.data.format import ByteSource, End, Entries, Foot, Head, Members, Reader, has_headers
+from zkv.data.format.restore_marks import marked_namespaces
 
 NO_NAMESPACE: Final = ""
 """Stands for the keys outside namespaces where a namespace is expected."""
@@ -38,6 +39,8 @@ class DumpSummary(NamedTuple):
     data_bytes: int
     """`bytes` without the blocks of abandoned attempts."""
     has_streams: bool
+    half_restored: frozenset[str | None]
+    """The namespaces in which a restore had not finished. None stands for all of them."""
 
 
 def ignore_progress(done: int, total: int) -> None:
@@ -93,6 +96,7 @@ def verify(source: ByteSource, *, size: int = 0, show: OnProgress = ignore_progr
         reader.offset
         - sum(count for (shard, attempt), count in attempt_bytes.items() if attempt != ends[shard].attempt),
         has_streams,
+        frozenset(name for found in valid for name in found.half_restored),
     )
 
 
@@ -103,8 +107,14 @@ class _AttemptCounts:
         self.attempt = attempt
         self.expiring = 0
         self.namespaces: Counter[str] = Counter()
+        self.half_restored: set[str | None] = set()
 
     def add(self, entries: Entries) -> None:
         """Count a block."""
         self.expiring += sum(map(bool, wire.unpack_u64(entries.expiries)))
-        self.namespaces.update(split(key)[0] or NO_NAMESPACE for key in entries.keys)
+        packed_keys = wire.pack(entries.keys)
+        self.half_restored |= marked_namespaces(packed_keys)
+        if MARKER_BYTES in packed_keys:
+            self.namespaces.update(split(key)[0] or NO_NAMESPACE for key in entries.keys)
+        elif entries.keys:
+            self.namespaces[NO_NAMESPACE] += len(entries.keys)

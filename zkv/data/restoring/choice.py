@@ -60,7 +60,7 @@ def suggest_earlier(points: Sequence[RestorePoint], bad: RestorePoint, date_ms: 
     faulty_files = {faulty}
     earlier = [each for each in _of_cluster(points, bad.cluster) if each.date_ms <= date_ms and each.missing is None]
     for point in sorted(earlier, key=lambda each: (each.date_ms, each.number), reverse=True):
-        if faulty_files.isdisjoint(point.files):
+        if not point.backup.is_half_restored and faulty_files.isdisjoint(point.files):
             try:
                 with ExitStack() as stack:
                     _open(stack, point)

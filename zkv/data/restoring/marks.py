@@ -13,7 +13,7 @@ from zkv.client.namespaces import stored_key
 from zkv.client.operations.raw_ops import raise_errors, raw_plan
 from zkv.core import operations
 from zkv.core.namespaces import Key
-from zkv.data.dump_source.selection import RESTORE_MARK
+from zkv.data.format.restore_marks import MARK_OF_ALL, RESTORE_MARK
 from zkv.data.restoring.undo_files import is_undo_file
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ class Mark(NamedTuple):
 
 def name_of(namespace: str | None) -> str:
     """Return the key that marks the restore of a namespace, or with None of all namespaces."""
-    return f"{RESTORE_MARK}:all" if namespace is None else RESTORE_MARK
+    return MARK_OF_ALL if namespace is None else RESTORE_MARK
 
 
 def key_of(namespace: str | None) -> Key:
