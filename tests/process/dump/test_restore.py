@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,10 @@ import pytest
 from tests.process.support import WAIT_S, answering, cluster_of_module, environment, eventually, run
 from zkv import Client
 from zkv.cli.commands import restore_steps
+from zkv.client.operations.raw_ops import raw_plan
+from zkv.client.queues.layout import QueueKeys
+from zkv.core import operations
+from zkv.core.shardmap import shard_of
 from zkv.data.backups.directory import BackupDirectory
 from zkv.data.backups.points import restore_points
 from zkv.data.restoring import inventory
@@ -408,7 +413,7 @@ def test_user_restores_its_full_namespace_with_the_room_that_deletes_free(steady
         assert site.restore(*arguments, status=3)["error"] == "OutOfMemory"
         assert shop.exists("new")
         assert not site.undo_files()
-        assert site.admin("namespace", "set", "shop", "--quota", "100000", "--yes").returncode == 0
+        assert site.admin("namespace", "set", "shop", "--quota", "110000", "--yes").returncode == 0
         site.flags[-1] = str(secret)
         assert site.restore("--to", "0s", "--yes", status=77)["error"] == "AccessDenied"
         assert counts(site.restore(*arguments)) == (1, 0, 1)
@@ -416,14 +421,22 @@ def test_user_restores_its_full_namespace_with_the_room_that_deletes_free(steady
         assert shop.get("old") == bytes(60_000)
 
 
-def test_restore_shrinks_a_value_that_leaves_no_room_for_the_mark(steady_cluster, tmp_path):
+def test_mark_may_exceed_a_full_quota_and_a_restore_is_refused_without_it(steady_cluster, tmp_path, monkeypatch):
     site = Site(steady_cluster(nodes=1, shards=1), tmp_path / "backups")
+    arguments = "--to", "0s", "--namespace", "shop", "--yes"
     with site.cluster.client(namespace="shop") as shop:
         shop.put("a", b"small")
         site.back_up()
         shop.put("a", bytes(120_000))
-        assert site.admin("namespace", "set", "shop", "--quota", "50000", "--yes").returncode == 0
-        assert counts(site.restore("--to", "0s", "--namespace", "shop", "--yes")) == (0, 1, 0)
+        site.cluster.set_namespace("shop", quota=50_000)
+        refused = site.restore(*arguments, status=3)
+        assert (refused["error"], refused["unfinished"]) == ("OutOfMemory", False)
+        assert shop.get("a") == bytes(120_000)
+        site.cluster.set_namespace("shop", quota=120_000)
+        before(monkeypatch, Applier, "delete", fail)
+        interrupted = site.restore(*arguments, status=3)
+        assert shop.exists("zkv:restore")
+        assert counts(site.follow(interrupted["repeat"])) == (0, 1, 0)
         assert shop.get("a") == b"small"
 
 
@@ -514,3 +527,108 @@ def test_stream_that_its_maximum_age_has_removed_is_no_difference(site, kv):
     site.back_up()
     eventually(lambda: not kv.exists("brief"), "the stream is removed")
     assert counts(site.restore("--to", "0s", "--dry-run")) == (0, 0, 0)
+
+
+@pytest.mark.parametrize("kind", ["queue", "group"])
+def test_restore_refuses_before_the_harm_if_an_idle_worker_waits(site, kv, kind):
+    def jobs_of(client):
+        return client.queue(kind) if kind == "queue" else client.stream(kind).group("workers")
+
+    def has_waiter():
+        key = QueueKeys(kind).collection if kind == "queue" else kind
+        plan = raw_plan(kv, operations.WAITERS, [key], operands=[0], shards=[shard_of(key, 8)], stored=True)
+        return kv._run(plan)[0].value > 0
+
+    add = kv.queue(kind).put if kind == "queue" else kv.stream(kind).add
+    add("old")
+    jobs_of(kv).counts()
+    site.back_up()
+    with jobs_of(kv).take(timeout_s=0):
+        kv.put("paid", 1)
+    with ThreadPoolExecutor() as pool:
+        taking = pool.submit(jobs_of(kv).take, timeout_s=WAIT_S)
+        eventually(has_waiter, "the worker waits")
+        refused = site.restore("--to", "0s", "--yes", status=5)
+        add("new")
+        assert taking.result().value == "new"
+    assert "workers are waiting" in refused["message"]
+    assert kv.get("paid") == 1
+    assert not site.undo_files()
+    assert site.restore("--to", "0s", "--yes")["delete"] == 1
+
+
+def test_restore_refuses_before_the_harm_if_a_program_writes_the_same_value_again(site, kv, monkeypatch):
+    site.back_up()
+    kv.mput({"a": 1, "heartbeat": 1})
+    before(monkeypatch, restore_steps._Restore, "_require_quiet", lambda: kv.put("heartbeat", 1))
+    result = site.restore("--to", "0s", "--yes", status=5)
+    assert [each["key"] for each in result["differing"]] == ["heartbeat"]
+    assert kv.get("a") == 1
+
+
+def test_writes_that_are_delayed_postpone_no_expiry_or_due_time(site, kv, monkeypatch):
+    kv.put("a", 1, ttl_s=1000)
+    kv.hash("h")["a"] = 1
+    kv.touch("h", 1000)
+    site.back_up()
+    kv.flush("")
+    real = Applier.write
+
+    def write_late(applier):
+        monkeypatch.setattr(Applier, "write", real)
+        applier._now_ms = lambda: applier._changes.point.dump.now_ms() - 500_000
+        real(applier)
+
+    monkeypatch.setattr(Applier, "write", write_late)
+    assert counts(site.restore("--to", "0s", "--yes")) == (2, 0, 0)
+    assert 900 < kv.ttl("a") < 1000
+    assert 900 < kv.ttl("h") < 1000
+
+
+def test_backups_of_half_restored_data_are_flagged(site, kv, shop, monkeypatch):
+    def has_made_point(number):
+        assert site.admin("backup", "--backup-dir", site.directory, "--backup-every", "1s", "--once").returncode == 0
+        return len(restore_points(site.directory)) == number
+
+    kv.put("ballast", bytes(100_000))  # keeps the increments small beside the dump
+    shop.put("a", 1)
+    assert has_made_point(1)
+    shop.mput({"a": 2, "b": 2})
+    before(monkeypatch, Applier, "write", fail)
+    site.restore("--point", "1", "--namespace", "shop", "--yes", status=3)
+    eventually(lambda: has_made_point(2), "the next backup is due")
+    manual = site.back_up()
+    directory = str(site.directory)
+    assert run("admin", "points", directory).stdout.count("HALF-RESTORED") == 2
+    verified = json.loads(run("admin", "verify", directory, "--json").stdout)
+    first, increment, _ = restore_points(directory)
+    assert (verified["half_restored_points"], verified["last_good"]) == ([2, 3], str(first.path))
+    assert "half-restored" in run("admin", "verify", str(manual.path)).stdout
+    for point in increment, manual:
+        refused = site.admin("load", point.path, "--namespace", "shop", "--into", "old")
+        assert refused.returncode == 2
+        assert "half-restored" in refused.stderr
+    assert "half-restored" not in site.admin("load", manual.path, "--namespace", "", "--yes").stderr
+
+    shop.delete("zkv:restore")
+    eventually(lambda: has_made_point(4), "the next backup is due")
+    assert not restore_points(directory)[-1].backup.is_half_restored
+
+
+def test_progress_of_a_group_during_a_restore_is_set_back_and_loses_no_entry(site, kv, monkeypatch):
+    stream = kv.stream("log", max_age_s=1000)
+    group = stream.group("readers")
+    stream.add("first")
+    group.counts()
+    site.back_up()
+    stream.add("second")
+
+    def handle_entry():
+        with group.take(timeout_s=0):
+            pass
+
+    before(monkeypatch, Applier, "delete", handle_entry)
+    result = site.restore("--to", "0s", "--yes")
+    assert group.counts()["ready"] == 1
+    site.follow(result["undo"])
+    assert group.counts()["ready"] == 2

@@ -25,8 +25,8 @@ present keys in an undo file, and prints the commands that undo and repeat the r
 place of DIR. Only the keys that differ are written, and TMPDIR needs room for about three dumps.
 
 Stop the programs that write the selected keys first, because the restore is not atomic. It refuses to begin if it sees
-them write, and never overwrites a key that a program has written after the undo file was made. Locks and ephemeral keys
-stay as they are. Expiry times are preserved, so a key that has expired since the point does not come back.
+them write or wait for jobs, and does not overwrite a value that a program has written after the undo file was made.
+Locks and ephemeral keys stay as they are. A key that has expired since the point does not come back.
 
 The exit status is 0 only if a final comparison has found no difference, and 5 if programs have written the keys. With
 --json, "create", "change" and "delete" count the keys, "examples" lists some of each, and "undo" and "repeat" are the

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from collections.abc import Iterable
 from itertools import islice
 from typing import Any, Final
 
@@ -55,9 +56,13 @@ def describe_scope(namespace: str | None) -> str:
 
 def describe_keys(changes: Changes, effect: str | None = None) -> str:
     """Name the first keys that have an effect, or by default any."""
-    names = [name_of(change.key).describe() for change in islice(changes.each(effect), EXAMPLES)]
-    others = (len(changes) if effect is None else changes.counts[effect]) - len(names)
-    return ", ".join(names) + (f" and {others} more" if others else "")
+    others = (len(changes) if effect is None else changes.counts[effect]) - EXAMPLES
+    return describe_examples(changes.each(effect)) + (f" and {others} more" if others > 0 else "")
+
+
+def describe_examples(changes: Iterable[Change]) -> str:
+    """Name the keys of the first changes."""
+    return ", ".join(name_of(change.key).describe() for change in islice(changes, EXAMPLES))
 
 
 def plan_fields(source: Source, changes: Changes) -> dict[str, Any]:
@@ -75,13 +80,13 @@ def plan_fields(source: Source, changes: Changes) -> dict[str, Any]:
         **_with_zeros(changes.counts),
         "expired": changes.expired,
         "namespaces": {name: _with_zeros(counts) for name, counts in namespaces.items()},
-        "examples": {effect: key_fields(changes, effect) for effect in EFFECTS},
+        "examples": {effect: key_fields(changes.each(effect)) for effect in EFFECTS},
     }
 
 
-def key_fields(changes: Changes, effect: str | None = None) -> list[dict[str, Any]]:
-    """Return the same as `describe_keys` for JSON output."""
-    return list(map(_fields_of, islice(changes.each(effect), EXAMPLES)))
+def key_fields(changes: Iterable[Change]) -> list[dict[str, Any]]:
+    """Return the same as `describe_examples` for JSON output."""
+    return list(map(_fields_of, islice(changes, EXAMPLES)))
 
 
 def _fields_of(change: Change) -> dict[str, Any]:

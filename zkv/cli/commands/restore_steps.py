@@ -6,12 +6,21 @@ import errno
 import shlex
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from itertools import islice
 from typing import Any, Final
 
-from zkv.cli.commands.restore_report import describe_keys, describe_plan, describe_scope, key_fields, plan_fields
+from zkv.cli.commands.restore_report import (
+    EXAMPLES,
+    describe_examples,
+    describe_keys,
+    describe_plan,
+    describe_scope,
+    key_fields,
+    plan_fields,
+)
 from zkv.cli.commands.restore_source import RestoreOptions, Source
 from zkv.cli.common.change_events import leaving_event
 from zkv.cli.common.dump_context import describe_namespaces, manager_link, progress_bar, read_time, resolve_managers_for
@@ -27,12 +36,13 @@ from zkv.data.backups.directory import BackupDirectory
 from zkv.data.dump_source.checks import check_limits
 from zkv.data.dump_source.source import open_verified
 from zkv.data.dumping.cluster import dump, read_positions
+from zkv.data.format.restore_marks import HALF_RESTORED
 from zkv.data.format.summary import ignore_progress
 from zkv.data.loading.room import RoomCheck
 from zkv.data.loading.times import ClusterTime, origin_time
-from zkv.data.restoring import choice, marks, undo_files
+from zkv.data.restoring import choice, marks, programs, undo_files
 from zkv.data.restoring.applying import Applier, Rewrites
-from zkv.data.restoring.changes import CHANGE, CREATE, DELETE, Changes
+from zkv.data.restoring.changes import CHANGE, CREATE, DELETE, Change, Changes
 from zkv.data.restoring.contents import TOLERANCE_MS
 from zkv.data.restoring.inventory import Inventory
 from zkv.data.restoring.marks import Mark
@@ -45,6 +55,14 @@ QUIET_S: Final = 1.0
 """For at least so long, no program may have changed the keys before a restore begins to write."""
 LOCK_WAIT_S: Final = 600.0
 """How long a restore waits for a backup, or for another restore, that is using the directory."""
+PROGRAMS_WRITE: Final = (
+    "programs are writing the keys, such as {keys}: stop those programs first, or restore another --namespace, or "
+    "--into an empty one"
+)
+WORKERS_WAIT: Final = (
+    "workers are waiting for {keys}, and would take the items during the restore: stop them first. A worker that was "
+    "killed counts for up to 40 seconds"
+)
 
 
 def run_restore(options: RestoreOptions) -> None:
@@ -104,7 +122,7 @@ class _Restore:
             confirm_loss(action, yes=options.yes, json_=options.json_)
             with self._locked_directory():
                 time.sleep(max(0.0, read_s + QUIET_S - time.monotonic()))
-                self._require_quiet(present)
+                self._require_quiet(changes, present)
                 self._restore(changes, point)
             self._finish(f"{counted(len(changes), 'key')} restored. A comparison with the point found no difference.")
         else:
@@ -137,14 +155,13 @@ class _Restore:
         began_ms = min((mark.began_ms for mark in point.state.marks.values()), default=None)
         if began_ms is None:
             return point
-        problem = "was made during a restore that had not finished, so it may have half-restored data"
         if source.point and self._options.point is None:
             advice = choice.suggest_earlier(source.points, source.point, began_ms, source.file)
             raise UsageError(
-                f"{choice.describe(source.point)} {problem}. {advice}. "
+                f"{choice.describe(source.point)} {HALF_RESTORED}. {advice}. "
                 f"To restore this one nevertheless, pass --point {source.point.number}"
             )
-        echo(f"Warning: {source.file} {problem}", err=True)
+        echo(f"Warning: {source.file} {HALF_RESTORED}", err=True)
         return point
 
     def _read_present(self, stack: ExitStack) -> Inventory:
@@ -204,19 +221,21 @@ class _Restore:
         for loss in describe_early_trims(rewrites, (changes.present.dump.now_ms() - rewrites.now_ms()) / 1000):
             echo(f"Warning: {loss}", err=True)
 
-    def _require_quiet(self, present: Inventory) -> None:
-        """Refuse unless the keys are still as the user was told."""
+    def _require_quiet(self, changes: Changes, present: Inventory) -> None:
+        """Refuse unless the keys are still as the user was told, and no worker waits for one that changes."""
+        self._refuse_for(programs.awaited(self._kv, changes), WORKERS_WAIT)
         if read_positions(self._kv, self._options.target) == present.state.positions:
             return
         with ExitStack() as stack:
             written = Changes(stack, present, self._read_present(stack), slack_ms=TOLERANCE_MS)
-            if written:
-                self._fields["differing"] = key_fields(written)
-                raise CommandFailure(
-                    f"programs are writing the keys, such as {describe_keys(written)}: stop those programs first, "
-                    "or restore another --namespace, or --into an empty one",
-                    EXIT_CONDITION,
-                )
+            self._refuse_for(written.each(), PROGRAMS_WRITE)
+        self._refuse_for(programs.outdated(self._kv, changes), PROGRAMS_WRITE)
+
+    def _refuse_for(self, obstacles: Iterable[Change], message: str) -> None:
+        examples = list(islice(obstacles, EXAMPLES))
+        if examples:
+            self._fields["differing"] = key_fields(examples)
+            raise CommandFailure(message.format(keys=describe_examples(examples)), EXIT_CONDITION)
 
     @contextmanager
     def _locked_directory(self) -> Iterator[None]:
@@ -237,13 +256,14 @@ class _Restore:
     def _restore(self, changes: Changes, point: Inventory) -> None:
         options = self._options
         mark = self._save(changes)
+        self._put_mark(mark)
         keep_tokens_rising(self._manager, options.timeout, changes.point.dump, changes.present.dump.now_ms())
         self._tally.total = len(changes)
         described = choice.describe(self._source.point) if self._source.point else "an undo file"
         parts = f"to {described}", f"from {self._source.path}", f"undo file {mark.undo_file}"
         with leaving_event(self._manager, options.timeout, self._tally, "restore", options.target, *parts):
-            self._write(changes, mark)
-        self._verify(point)
+            self._write(changes)
+        self._verify(point, changes)
         self._remove_marks(changes)
 
     def _save(self, changes: Changes) -> Mark:
@@ -268,39 +288,44 @@ class _Restore:
         self._say(f"If it is interrupted, run: {self._fields['repeat']}")
         return mark
 
-    def _write(self, changes: Changes, mark: Mark) -> None:
-        """Mark the restore as unfinished, and apply the changes. Only they may make room for the mark."""
-        applier = Applier(self._kv, changes, self._tally)
-        with progress_bar("restored", self._options.json_) as bar:
-            self._tally.on_change = lambda: bar(self._tally.counts.done, len(changes), f"of {len(changes)} keys")
-            is_marked = self._put_mark(mark)
-            applier.delete()
-            if not is_marked and not self._put_mark(mark):
-                echo("Warning: there is no room to mark the restore as unfinished, so keep these commands", err=True)
-            applier.write()
-
-    def _put_mark(self, mark: Mark) -> bool:
-        """Store the mark, and return whether there was room for it."""
+    def _put_mark(self, mark: Mark) -> None:
+        """Mark the restore as unfinished. The mark may exceed a full quota or node a little, as workers may."""
         self._is_unfinished = True
         try:
             marks.put(self._kv, marks.key_of(self._options.target), mark)
-        except OutOfMemory:
-            return False
+        except OutOfMemory as error:
+            self._is_unfinished = False
+            raise OutOfMemory(f"there is no room for the key that marks a restore as unfinished: {error}") from None
         except AccessDenied:
             self._is_unfinished = False
             raise
-        return True
 
-    def _verify(self, point: Inventory) -> None:
+    def _write(self, changes: Changes) -> None:
+        applier = Applier(self._kv, changes, self._tally)
+        with progress_bar("restored", self._options.json_) as bar:
+            self._tally.on_change = lambda: bar(self._tally.counts.done, len(changes), f"of {len(changes)} keys")
+            applier.delete()
+            applier.write()
+
+    def _verify(self, point: Inventory, applied: Changes, *, may_rewrite: bool = True) -> None:
+        """Fail unless the keys equal the point. A collection is written once more if only a delay has spoiled it."""
         with ExitStack() as stack:
             left = Changes(stack, point, self._read_present(stack), slack_ms=TOLERANCE_MS)
-            if left:
-                self._fields["differing"] = key_fields(left)
-                raise CommandFailure(
-                    f"the cluster differs from the point in {counted(len(left), 'key')}, which programs have written "
-                    f"or the cluster has evicted meanwhile: {describe_keys(left)}",
-                    EXIT_CONDITION,
-                )
+            if not left:
+                return
+            # A write that has waited, as for a failover, has postponed the expiry and the due times of its collection.
+            if may_rewrite and all(map(applied.has_written, left.each())):
+                applier = Applier(self._kv, left, LoadTally())
+                applier.delete()
+                applier.write()
+                self._verify(point, left, may_rewrite=False)
+                return
+            self._fields["differing"] = key_fields(left.each())
+            raise CommandFailure(
+                f"the cluster differs from the point in {counted(len(left), 'key')}, which programs have written "
+                f"or the cluster has evicted meanwhile: {describe_keys(left)}",
+                EXIT_CONDITION,
+            )
 
     def _end_earlier_restore(self, changes: Changes) -> None:
         """Remove the marks of a restore that was interrupted after its last write."""

@@ -20,5 +20,6 @@ state       the data of one dump, under the keys that it has in the cluster
 inventory   a digest of each key of a state, on disk
 contents    compares two collections item by item (pure)
 changes     the differences between two states
+programs    finds idle workers, and writes that have changed no value
 applying    writes those differences
 """

@@ -18,9 +18,10 @@ from zkv.core import operations
 from zkv.core.namespaces import Key
 from zkv.core.protocol import wire
 from zkv.core.protocol.groups import StreamInfo
+from zkv.core.protocol.ttls import FIXED
 from zkv.data.dump_source.sorting import SortedCollections
 from zkv.data.dump_source.source import DumpSource
-from zkv.data.loading.batches import BATCH_KEYS, LoadBatch, prepare_put
+from zkv.data.loading.batches import BATCH_BYTES, BATCH_KEYS, LoadBatch, prepare_put, stored_size
 from zkv.data.loading.rebuilding import Copy
 from zkv.data.loading.replacing import Replacer
 from zkv.data.loading.source import Reading
@@ -53,10 +54,21 @@ class Rewrites(DumpSource):
             yield Reading(self._batches(collections), collections)
 
     def _batches(self, collections: SortedCollections) -> Iterator[LoadBatch]:
-        for rows in self.changes.point.staging(collections, self.changes.wanted, self._is_rewritten):
-            if rows:
-                keys, values, expiries, _ = map(list, zip(*rows, strict=True))
-                yield LoadBatch(keys, values, expiries)
+        batch = LoadBatch([], [], [])
+        size = 0
+        for key, value, expires_ms, _ in self.changes.point.staging(
+            collections, self.changes.wanted, self._is_rewritten
+        ):
+            batch.keys.append(key)
+            batch.values.append(value)
+            batch.expiries.append(expires_ms)
+            size += stored_size(key) + stored_size(value)
+            if len(batch.keys) == BATCH_KEYS or size >= BATCH_BYTES:
+                yield batch
+                batch = LoadBatch([], [], [])
+                size = 0
+        if batch.keys:
+            yield batch
 
     def _is_rewritten(self, key: Key) -> bool:
         change = self.changes.get(key)
@@ -87,6 +99,7 @@ class Applier:
             for batch in reading.batches:
                 self._put(batch)
             replacer = Replacer(self._kv.manager, self._now_ms, self._tally, if_absent=True, timeout_s=None)
+            replacer.on_replaced = self._changes.note_written
             expired: list[Key] = []
             self._kv._run(replacer.write(self._conditional(reading.collections, expired)))
             self._delete(expired)
@@ -100,7 +113,11 @@ class Applier:
                 yield copy._replace(replaces=self._condition(copy.key))
 
     def _put(self, batch: LoadBatch) -> None:
-        put = prepare_put(batch, self._now_ms())
+        now_ms = self._now_ms()
+        put = prepare_put(batch, now_ms)
+        if put.ttls:  # unlike a duration, a fixed expiry does not move if the write has to wait
+            fixed_now = FIXED + now_ms + self._changes.offset_ms
+            put = put._replace(ttls=[fixed_now + ttl_ms if ttl_ms else 0 for ttl_ms in put.ttls])
         versions = list(map(self._version, put.keys))
         unmet = self._send(operations.PUT_IF_VERSION, put.keys, values=put.values, ttls=put.ttls, operands=versions)
         # A key may also have another version because it has expired or was evicted, and then nothing is overwritten.

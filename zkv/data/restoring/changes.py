@@ -59,8 +59,11 @@ class Changes:
         self._slack_ms = slack_ms
         self._point_ms = self.point.dump.now_ms()
         self._present_ms = self.present.dump.now_ms()
+        self.offset_ms = self._present_ms - self._point_ms
+        """Is added to a time of the point to get the cluster time."""
         self._db: sqlite3.Connection = stack.enter_context(temporary_database())
         self._db.execute("CREATE TABLE changes (key, effect, kind, condition, needs_items, is_certain)")
+        self._db.execute("CREATE TABLE written (key PRIMARY KEY, version)")
         for number in range(BUCKETS):
             rows = self._compare(point.bucket(number), present.bucket(number))
             self._db.executemany("INSERT INTO changes VALUES (?, ?, ?, ?, ?, ?)", rows)
@@ -81,6 +84,15 @@ class Changes:
         """Yield the changes that have an effect, or by default all, in the order of their keys."""
         query = "SELECT key, effect, kind, condition FROM changes WHERE effect = coalesce(?, effect) ORDER BY key"
         return map(_change, self._db.execute(query, (effect,)))
+
+    def note_written(self, key: Key, version: int) -> None:
+        """Record the version that the restore has given a collection."""
+        self._db.execute("REPLACE INTO written VALUES (?, ?)", (key, str(version)))
+
+    def has_written(self, later: Change) -> bool:
+        """Return whether a later comparison has found a collection as the restore has written it."""
+        query = "SELECT 1 FROM written WHERE key = ? AND version = ?"
+        return self._db.execute(query, (later.key, str(later.condition))).fetchone() is not None
 
     def has_kind(self, kind: int) -> bool:
         """Return whether a collection of this kind changes."""

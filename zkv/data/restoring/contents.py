@@ -14,7 +14,7 @@ from zkv.data.loading.rebuilding import Copy
 from zkv.data.resharding.comparison import lasting_parts
 
 TOLERANCE_MS: Final = 2000
-"""Expiries and due times count as equal within this time. They are written as durations, so they shift a little."""
+"""Expiries and due times count as equal within this time. Those of collections are written as durations."""
 _DELAY: Final = 3
 """The place of the delay in the item of a job."""
 

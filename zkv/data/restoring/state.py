@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import compress
 from typing import Any, Final
 
@@ -11,17 +11,16 @@ from zkv.core.gateway_keys import is_pubsub, is_script
 from zkv.core.namespaces import Key, split
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import header_of
-from zkv.data.dump_source.selection import RESTORE_MARK, is_coordination_entry
+from zkv.data.dump_source.selection import is_coordination_entry
 from zkv.data.dump_source.sorting import SortedCollections
 from zkv.data.dump_source.source import DumpSource
 from zkv.data.format import End, Entries, Members, Reader
-from zkv.data.restoring import marks
+from zkv.data.format.restore_marks import MARK_OF_ALL, RESTORE_MARK
 from zkv.data.restoring.marks import Mark
 
 _FILTER_SLOTS: Final = 2**23
 _OWN_NAMES: Final = re.compile(rb"zkv:(?!ns:)|torchrun:")
 """Occurs in the name of each key that is no data, apart from the ephemeral ones."""
-_MARK_OF_ALL: Final = marks.key_of(None)
 
 Row = tuple[Key, Any, int, int]
 """(key in the cluster, value, expiry, version)"""
@@ -39,6 +38,11 @@ class Wanted:
 
     def __contains__(self, item: Key | int) -> bool:
         return bool(self._slots[hash(item) % _FILTER_SLOTS])
+
+    def among(self, items: Iterable[Key | int]) -> list[int]:
+        """Return whether each item is contained, without a call for each."""
+        slots = self._slots
+        return [slots[code % _FILTER_SLOTS] for code in map(hash, items)]
 
 
 class State:
@@ -69,13 +73,14 @@ class State:
         ephemeral = self.dump.contents.ephemeral
         columns = block.values, wire.unpack_u64(block.expiries), wire.unpack_u64(block.versions)
         is_all_data = ephemeral.isdisjoint(block.keys) and not _OWN_NAMES.search(wire.pack(block.keys))
-        if is_all_data and self._target_of is None and wanted is None:  # most blocks need no work for each key
-            return list(zip(block.keys, *columns, strict=True))
+        if is_all_data and self._target_of is None:  # most blocks need no work for each key
+            all_rows = zip(block.keys, *columns, strict=True)
+            return list(all_rows if wanted is None else compress(all_rows, wanted.among(block.keys)))
         targets = block.keys if self._target_of is None else map(self._target_of, block.keys)
         rows: list[Row] = []
         for key, target, value, expires_ms, version in zip(block.keys, targets, *columns, strict=True):
             if target is None:
-                if key == _MARK_OF_ALL:
+                if key == MARK_OF_ALL:
                     self._note_mark(key, value)
             elif wanted is not None and target not in wanted:
                 continue
@@ -88,14 +93,12 @@ class State:
         return rows
 
     def _note_mark(self, key: Key, value: Any) -> None:
-        is_mark = key == _MARK_OF_ALL or split(key)[1] == RESTORE_MARK
+        is_mark = key == MARK_OF_ALL or split(key)[1] == RESTORE_MARK
         mark = Mark.parsed(value) if is_mark else None
         if mark:
             self.marks[key] = mark
 
-    def staging(
-        self, collections: SortedCollections, wanted: Wanted, selects: Callable[[Key], bool]
-    ) -> Iterator[list[Row]]:
+    def staging(self, collections: SortedCollections, wanted: Wanted, selects: Callable[[Key], bool]) -> Iterator[Row]:
         """Add the collections that `selects` accepts to `collections`, and yield the other rows that it accepts.
 
         `wanted` must have their keys and generations.
@@ -105,7 +108,6 @@ class State:
                 collections.add_members(_only(block, wanted))
                 continue
             shard, rows = block
-            plain: list[Row] = []
             for row in rows:
                 key, value, expires_ms, _ = row
                 if not selects(key):
@@ -114,12 +116,11 @@ class State:
                 if header:
                     collections.add_header(shard, key, header, expires_ms)
                 else:
-                    plain.append(row)
-            yield plain
+                    yield row
 
 
 def _only(block: Members, wanted: Wanted) -> Members:
-    is_wanted = [generation in wanted for generation in block.generations]
+    is_wanted = wanted.among(block.generations)
     return block._replace(
         generations=list(compress(block.generations, is_wanted)),
         suffixes=list(compress(block.suffixes, is_wanted)),
