@@ -301,6 +301,51 @@ def test_existing_keys_need_consent_and_only_the_selected_ones_are_deleted(sourc
     assert version_of(kv, "old:user:2") == version
 
 
+@pytest.mark.parametrize("since", [{"balance": "50"}, {}])
+def test_second_run_does_not_undo_the_writes_since_a_cutover(source, kv, follow, run, since):
+    source.mset({"balance": "100", "job": "1"})
+    follow(url_of(source)).finish()
+    kv.mdelete(["balance", "job"])
+    kv.mput(since)
+    assert "zkv delete --tuple zkv:cutover" in follow(url_of(source), "--yes", wait=False).ends(2)["message"]
+    assert strings(kv) == since
+    run("client", "delete", "--tuple", "zkv:cutover")
+    follow(url_of(source), "--yes").finish()
+    assert strings(kv) == {"balance": "100", "job": "1"}
+
+
+def test_redis_without_any_of_the_keys_does_not_replace_them(source, kv, follow):
+    source.set("of another database", "1")
+    kv.put("a", "1")
+    assert "would lose 1 key" in follow(url_of(source), "--yes", wait=False).ends(2)["message"]
+    assert strings(kv) == {"a": "1"}
+
+
+def test_way_back_after_a_partial_move_keeps_the_keys_of_other_programs(source, kv, follow, run):
+    source.mset({"user:1": "1", "user:2": "2", "invoice:1": "3"})
+    follow(url_of(source), "--match", "user:*").finish()
+    kv.delete("user:2")
+    way_back = "client", "export", url_of(source), "--other-keys", "delete", "--yes"
+    assert "'user:*'" in run(*way_back, status=2).stderr
+    run(*way_back, "--prefix", "user:")
+    assert sorted(source.keys()) == [b"invoice:1", b"user:1"]
+
+
+def test_copy_that_the_cluster_has_lost_has_not_caught_up(source, kv, follow):
+    source.mset({"a": "1", "b": "2"})
+    following = follow(url_of(source))
+    kv.mdelete(["a", "b"])
+    end = following.finish(5)
+    assert (end["caught_up"], end["different"]) == (False, 2)
+
+
+def test_copy_that_was_written_again_has_caught_up_once_it_is_verified(source, kv, follow):
+    source.set("a", "1")
+    following = follow(url_of(source))
+    kv.put("a", "1")
+    assert following.finish()["caught_up"]
+
+
 def test_queues_tuple_keys_and_other_namespaces_are_left_alone(source, kv, cluster, follow):
     source.set("a", "1")
     kv.put("a", "outside")

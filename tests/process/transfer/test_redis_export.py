@@ -17,7 +17,7 @@ from tests.process.transfer.support import after_call, needs_redis, start_redis,
 from tests.support.gateway import gateway_in_thread
 from tests.support.processes import Children, free_ports
 from zkv.cli.commands.client import export_steps
-from zkv.data.redis import writer
+from zkv.data.redis import reader, writer
 from zkv.data.redis.plan import ExportPlan
 from zkv.data.redis.target import RedisTarget
 
@@ -365,13 +365,22 @@ def test_keys_that_zkv_lacks_need_a_decision_and_only_within_the_prefix(kv, targ
     assert sorted(values(target)) == ["s1:foreign", "s[1]*:live"]
 
 
-def test_key_of_a_type_that_zkv_lacks_is_not_deleted(kv, target, export, monkeypatch):
-    monkeypatch.setattr("zkv.data.redis.plan._COPIED_TYPES", {b"string"})  # the real ones need modules
+def test_keys_that_no_import_can_copy_are_not_deleted(kv, target, export, monkeypatch):
+    monkeypatch.delitem(reader._TYPES, b"set")  # the real ones need modules
     kv.put("live", 1)
-    target.set("stale", 1)
-    target.sadd("never imported", 1)
-    assert "of modules" in export("--other-keys", "delete", "--yes").stdout
-    assert sorted(values(target)) == ["live", "never imported"]
+    target.mset({"live": 0, "stale": 1, "k" * 5000: 1, "zkv:lock:a": 1})
+    target.sadd("of a module", 1)
+    target.rpush("stale list", 1)
+    target.hset("long field", "f" * 70_000, 1)
+    assert "does not delete: 4" in export("--other-keys", "delete", "--yes").stdout
+    assert sorted(values(target)) == ["k" * 5000, "live", "long field", "of a module", "zkv:lock:a"]
+
+
+def test_database_without_any_of_the_keys_is_not_emptied(kv, target, export):
+    kv.put("greeting", "hello")
+    target.mset({"a": 1, "b": 2})
+    assert "would lose 2 keys" in export("--other-keys", "delete", "--yes", status=2).stderr
+    assert values(target) == {"a": b"1", "b": b"2"}
 
 
 def test_key_that_expires_during_the_export_takes_its_old_value_along(kv, target, export, monkeypatch):

@@ -14,7 +14,8 @@ Invariants:
    It stops if it meets any other. After a write with an unknown outcome, it takes the key's next version for its own.
    A collection that a program deletes between the check of its version and its replacement is created again.
 4. Once it has announced that it has caught up, it writes nothing. The verification compares Redis with a snapshot of
-   the cluster that precedes the announcement, so programs may write to the cluster meanwhile.
+   the cluster that precedes the announcement, so programs may write to the cluster meanwhile. No later run undoes
+   their writes (`zkv.data.redis.cutover`).
 5. Memory is bounded, because the ledger, the values that are being copied and the snapshot are in temporary files.
 
 Until it has caught up, the copy shows no single moment, and a large collection in it may miss or repeat items.

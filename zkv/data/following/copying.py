@@ -77,6 +77,14 @@ class Copier:
         self._ledger.remove_waiting(name for name in names if name not in refused)
         return [name for name in outdated if not agree(held.get(name), found.states.get(name), now_ms)]
 
+    def are_untouched(self, names: Sequence[bytes]) -> bool:
+        """Return whether some copies are still as the follower has left them."""
+        try:
+            self._checked_versions(names, self._ledger.entries(names))
+        except Diverged:
+            return False
+        return True
+
     def _checked_versions(self, names: Sequence[bytes], entries: dict[bytes, Entry]) -> dict[bytes, int]:
         """Return the present versions of some copies. Raises Diverged unless the follower may replace them all."""
         versions = self._target.versions(names)

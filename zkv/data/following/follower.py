@@ -21,6 +21,7 @@ from zkv.data.following.states import EXPIRY_TOLERANCE_MS
 from zkv.data.following.target import Target
 from zkv.data.following.tracking import Disconnected
 from zkv.data.following.verification import Verdict, Verification
+from zkv.data.redis.cutover import MARK, Cutover, last_cutover, record_cutover
 from zkv.data.redis.reader import SCAN_KEYS
 from zkv.errors import TimedOut, Unavailable, UsageError, ZkvError
 from zkv.text.render import counted
@@ -83,6 +84,7 @@ class Follower:
     def __init__(
         self, kv: Client, origin: Origin, db: sqlite3.Connection, operator: Operator, *, accepts_losses: bool
     ) -> None:
+        self._kv = kv
         self._origin = origin
         self._operator = operator
         self._now_ms = origin.now_ms
@@ -130,10 +132,15 @@ class Follower:
                 self._begin(redis)
             self._follow(redis)
             self._catch_up(redis)
+            self._cut_over(redis)
         if not self._verification.has_snapshot:
-            self._verification.set_snapshot(self._target.snapshot(self._after_cut))
+            self._verification.set_snapshot(self._target.snapshot(after_cut=self._report))
         self._enter("verifying")
-        return self._verification.compare(redis)
+        verdict = self._verification.compare(redis)
+        if not verdict.different and not self.has_caught_up:  # the doubts were unfounded
+            self._record_cutover(redis)
+            self._announce()
+        return verdict
 
     def _wait_after(self, error: ZkvError) -> None:
         if str(error) != self._told_failure:
@@ -147,14 +154,16 @@ class Follower:
     def _begin(self, redis: LiveRedis) -> None:
         """Ask the operator about the keys that the cluster has already, such as those of an earlier run."""
         self._target.check_release()
+        self._refuse_to_undo_cutover()
         copies = self._target.snapshot(after_cut=lambda: None)
         self._ledger.put(((name, Entry(state, ANY_VERSION)) for name, state in copies), now_ms=0)
         self._list_all(redis)
         existing = self._ledger.overlap(self._now_ms())
-        if existing.unlisted and not self._ledger.count("listed"):
+        if existing.unlisted and not existing.listed:
             raise UsageError(
-                f"{redis.reader.name} has no keys to copy, so the cluster would lose "
-                f"{counted(existing.unlisted, 'key')}: check the URL, or delete them first with `zkv flush`"
+                f"{redis.reader.name} has none of the keys that the cluster has, which would lose "
+                f"{counted(existing.unlisted, 'key')}: check the URL and --namespace, or delete them first with "
+                "`zkv flush`"
             )
         self._operator.confirm(existing)
         self.has_begun = True
@@ -164,6 +173,16 @@ class Follower:
             sizes = ", ".join(f"{counted(size, 'key')} in /{number}" for number, size in others.items())
             self._operator.notice(f"other databases are not followed: {sizes}; each needs a command of its own")
         self._compare_listed()
+
+    def _refuse_to_undo_cutover(self) -> None:
+        """Even an empty namespace is refused, because programs may have taken all its jobs."""
+        cutover = last_cutover(self._kv)
+        if cutover:
+            raise UsageError(
+                f"programs were told to move from {cutover.source} to this namespace, so following Redis would undo "
+                f"their writes: if these keys are still used in Redis, first run `zkv delete --tuple {MARK}` in this "
+                "namespace"
+            )
 
     def _resume(self, redis: LiveRedis) -> None:
         """Compare all keys, unless Redis seems to have lost its data in a restart or a failover."""
@@ -279,9 +298,23 @@ class Follower:
                 example = changed[0]
         return example
 
-    def _after_cut(self) -> None:
-        """Announce the end of the pause, unless the copy is known to lack keys."""
-        if not self.has_caught_up and not self._ledger.count("uncopied"):
+    def _cut_over(self, redis: LiveRedis) -> None:
+        """Take the snapshot, and end the pause unless there are doubts about the copy.
+
+        While Redis is quiet, the follower does not look at the cluster. A sample therefore shows whether that has lost
+        the copies, as in a flush or a restart without data.
+        """
+        self._verification.has_snapshot = False
+        if not self._ledger.count("uncopied") and self._copier.are_untouched(self._ledger.sample(SCAN_KEYS)):
+            self._record_cutover(redis)
+            self._verification.set_snapshot(self._target.snapshot(after_cut=self._announce))
+
+    def _record_cutover(self, redis: LiveRedis) -> None:
+        pattern = self._origin.scope.pattern
+        record_cutover(self._kv, Cutover(redis.reader.name, None if pattern in (None, "*") else repr(pattern)))
+
+    def _announce(self) -> None:
+        if not self.has_caught_up:
             self.has_caught_up = True
             self._operator.caught_up()
         self._enter("verifying")

@@ -59,6 +59,10 @@ class Ledger:
         rows = self._db.execute(query, names)
         return {name: Entry(State(*state), int(version), groups) for name, version, groups, *state in rows}
 
+    def sample(self, count: int) -> list[bytes]:
+        """Return the names of some copies, chosen at random."""
+        return [name for (name,) in self._db.execute("SELECT name FROM copies ORDER BY random() LIMIT ?", [count])]
+
     def put(self, entries: Iterable[tuple[bytes, Entry]], now_ms: int) -> None:
         """Record copies that have just been written or compared."""
         rows = (

@@ -6,6 +6,9 @@ reader  reads the keys of a server or a cluster
 
 commands  converts a key into the commands that create it, or says why Redis cannot hold it
 target    the server that an export writes to
+left_out  finds the keys that an import leaves out, which an export must not delete
 plan      the commands of an export, compared with the keys that Redis has
 writer    carries out the plan
+
+cutover  the key that records that programs have moved from Redis to a namespace
 """

@@ -24,6 +24,7 @@ from zkv.core.protocol import wire
 from zkv.data.dump_source.selection import is_coordination_entry
 from zkv.data.importing.records import CollectionPart, Record
 from zkv.data.redis.commands import NEED_REDIS_7, CollectionCommands, KeylessCommand, Unfit, string_command
+from zkv.data.redis.left_out import Finder
 from zkv.data.redis.server import Command
 from zkv.data.redis.target import RedisTarget
 
@@ -31,8 +32,6 @@ NAMES_SHOWN: Final = 5
 _KEY_OVERHEAD_BYTES: Final = 64
 """Roughly what Redis needs for a key besides its name and its contents."""
 _PAGE_KEYS: Final = 500
-_COPIED_TYPES: Final = frozenset({b"string", b"hash", b"list", b"set", b"zset", b"stream", b"none"})
-"""The replies to TYPE for the keys that an import copies, and for one that has expired."""
 _ASIDE_MARK: Final = b":zkv-export:"
 _ASIDE: Final = re.compile(_ASIDE_MARK + rb"[0-9a-f]{16}\Z")
 _SAME_NAME: Final = "keys whose names are equal in Redis, such as 'a' and b'a'"
@@ -154,17 +153,15 @@ class ExportPlan:
             self._target.rehearse([("RENAME", aside, aside), ("RENAMENX", aside, aside)])
         self._target.rehearse(list(self._samples.values()))
 
-    def prepare_deletions(self) -> int:
+    def prepare_deletions(self, left_out: Finder) -> int:
         """Raise ZkvError unless the user may delete the other keys, and return how many of them are spared.
 
-        No import has copied a key with the type of a module, so it was not deleted in zkv, and Redis has its only copy.
+        A key that no import can copy was not deleted in zkv, and Redis has its only copy.
         """
         before = self.others
         for page in self.other_pages():
             self._target.rehearse([("UNLINK", *page)])
-            types = self._target.transact([("TYPE", name) for name in page])
-            spared = [name for name, kind in zip(page, types, strict=True) if kind not in _COPIED_TYPES]
-            self._db.executemany("DELETE FROM other_keys WHERE name = ?", zip(spared))
+            self._db.executemany("DELETE FROM other_keys WHERE name = ?", zip(left_out(page)))
         return before - self.others
 
     # --- the result ---------------------------------------------------------------------------------------------------

@@ -20,6 +20,8 @@ from zkv.core.locations import GATEWAY_NAMESPACE
 from zkv.data.exporting import snapshot_records
 from zkv.data.importing.records import BadInput
 from zkv.data.loading.times import ClusterTime
+from zkv.data.redis.cutover import last_cutover
+from zkv.data.redis.left_out import finding_left_out
 from zkv.data.redis.plan import NAMES_SHOWN, ExportPlan
 from zkv.data.redis.server import without_credentials
 from zkv.data.redis.target import RedisTarget, open_target
@@ -41,6 +43,7 @@ class RedisExport:
         self._name = without_credentials(url)
         self._options = options
         self._deletes_others = options["other_keys"] == "delete"
+        self._timeout_s = min(options["timeout"] or REDIS_TIMEOUT_S, 3600.0)
         self._tally = LoadTally()
         self._writer: RedisWriter | None = None
         self._fields: dict[str, Any] = {"target": self._name, "dry_run": options["dry_run"]}
@@ -54,12 +57,14 @@ class RedisExport:
             raise click.UsageError("an export to Redis selects keys by text: remove --tuple, or give UTF-8 to --prefix")
         with (
             report_on_failure(self._report, json=self._context.json, about=[self._fields]),
-            open_target(self._url, min(self._options["timeout"] or REDIS_TIMEOUT_S, 3600.0)) as target,
+            open_target(self._url, self._timeout_s) as target,
             temporary_database() as db,
         ):
             plan = ExportPlan(db, target)
             now_ms = self._read_snapshot(plan, prefix)
             plan.compare(prefix.encode())
+            if self._deletes_others and plan.keys and plan.others:
+                self._prepare_deletions(plan, prefix)
             self._check(plan, target)
             if self._options["dry_run"]:
                 self._preview(plan)
@@ -76,11 +81,37 @@ class RedisExport:
             plan.add(snapshot_records(kv, prefix, now, one_namespace=True), show)
         return clock.now_ms
 
+    def _prepare_deletions(self, plan: ExportPlan, prefix: str) -> None:
+        """Make sure, as far as one can tell, that zkv lacks the other keys because they were deleted there."""
+        context = self._context
+        if not prefix:
+            self._check_whole_database(plan)
+        with manager_link(context.location.managers, context.timeout_s) as link:
+            settings = link.settings()
+        with finding_left_out(self._url, self._timeout_s, settings, context.location.namespace) as left_out:
+            spared = plan.prepare_deletions(left_out)
+        if spared:
+            self._notes.append(f"keys in Redis that zkv cannot import, and therefore does not delete: {spared:,}")
+
+    def _check_whole_database(self, plan: ExportPlan) -> None:
+        """Raise BadInput if the namespace does not seem to have taken over all keys of this database."""
+        if not plan.existing:
+            raise BadInput(
+                f"{self._name} has none of the keys to export, so it would lose {counted(plan.others, 'key')}: "
+                "check the URL and --namespace, or empty that database first with FLUSHDB"
+            )
+        with self._context.open() as kv:
+            cutover = last_cutover(kv)
+        if cutover and cutover.pattern:
+            raise BadInput(
+                f"only the keys that match {cutover.pattern} were moved from {cutover.source}, so the others may "
+                "belong to programs that still use Redis: select those keys with --prefix, or pass --other-keys keep"
+            )
+
     def _check(self, plan: ExportPlan, target: RedisTarget) -> None:
         """Raise one error with all reasons for which the export is refused, or else note what it leaves out."""
-        spared = plan.prepare_deletions() if self._deletes_others else 0
         unfit = [f"{kind}: {_listed(count, plan.unfit_names[kind])}" for kind, count in sorted(plan.unfit.items())]
-        others = _listed(plan.others, list(map(_describe, next(plan.other_pages(), [])[:NAMES_SHOWN])))
+        others = _listed(plan.others, _first_others(plan))
         self._fields |= {"unfit": dict(plan.unfit), "existing": plan.existing, "other_keys": plan.others}
         reasons = []
         if unfit and not self._options["skip_unfit"]:
@@ -102,8 +133,6 @@ class RedisExport:
         self._notes += [f"not exported: {line}" for line in unfit]
         if plan.own_keys:
             self._notes.append(f"zkv's own keys, such as locks and scripts, were left out: {plan.own_keys:,}")
-        if spared:
-            self._notes.append(f"keys of modules in Redis, which zkv cannot hold and does not delete: {spared:,}")
         if plan.others:
             self._notes.append(f"other keys in Redis to {self._options['other_keys']}: {others}")
 
@@ -120,7 +149,7 @@ class RedisExport:
         if plan.existing and not if_absent:
             losses.append(f"overwrite {counted(plan.existing, 'key')}")
         if plan.others and self._deletes_others:
-            losses.append(f"delete {counted(plan.others, 'other key')}")
+            losses.append(f"delete {counted(plan.others, 'other key')} (such as {', '.join(_first_others(plan))})")
         if losses:
             confirm_loss(f"{' and '.join(losses)} of {self._name}", yes=self._options["yes"], json_=self._context.json)
         if if_absent:
@@ -159,6 +188,10 @@ class RedisExport:
             return
         skipped = describe_skipped({"expired": loaded.expired, "already present": loaded.kept})
         print_result("\n  ".join([f"{counted(loaded.keys, 'key')} {verb} to {self._name}{skipped}", *self._notes]))
+
+
+def _first_others(plan: ExportPlan) -> list[str]:
+    return list(map(_describe, next(plan.other_pages(), [])[:NAMES_SHOWN]))
 
 
 def _describe(name: bytes) -> str:
