@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -35,12 +36,20 @@ def _lines(schedule: Mapping[str, Any]) -> Iterator[str]:
             "or run `zkv admin backup --forget` if these backups were ended on purpose"
         )
     if schedule["protected"]:
-        earlier = schedule["protected"] - 1
-        others = f", like {counted(earlier, 'earlier backup')}," if earlier else ""
-        yield (
-            f"the cluster has LOST DATA or shrunk since the backup {schedule['newest_protected']}, which{others} "
-            "stays until you delete its mark, FILE.protected: see what is missing with `zkv admin load FILE "
-            "--dry-run`, and load only those keys with --key, --prefix or --if-absent"
-        )
+        yield _describe_loss(schedule)
     if schedule["foreign"]:
         yield f"{directory} also holds {counted(schedule['foreign'], 'backup')} of other clusters; none is removed"
+
+
+def _describe_loss(schedule: Mapping[str, Any]) -> str:
+    name = schedule["newest_protected"]
+    number = re.match(r"zkv-0*([0-9]+)-", name)
+    point = number[1] if number else "NUMBER"
+    preview = shlex.join(["zkv", "admin", "restore", schedule["directory"], "--point", point, "--dry-run"])
+    earlier = schedule["protected"] - 1
+    others = f", like {counted(earlier, 'earlier backup')}" if earlier else ""
+    return (
+        f"the cluster has LOST DATA or shrunk since the backup {name}, which is protected{others}: see what is missing "
+        f"with `{preview}`. If the keys were deleted on purpose or by a restore, delete the backup's mark, whose name "
+        "adds .protected"
+    )

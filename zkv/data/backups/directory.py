@@ -160,10 +160,9 @@ class BackupDirectory:
             is_link = policy is not None and policy.is_incremental
             parent = None if link.parent is None else after
             new = history.next_backup(link, lineage, is_link=is_link, parent=parent, is_half_restored=is_half_restored)
-            keeps_day = policy is not None and policy.kept_count is None
             with self._timer:
                 if schedule:
-                    self._protect(to_protect(history.own, new, keeps_day=keeps_day))
+                    self._protect(to_protect(history.own, new))
                 with suppress(OSError):  # `zkv.data.backups.points` then rounds the date up
                     os.utime(unverified, ns=(date_ms * 10**6, date_ms * 10**6))
                 self._change_token()
@@ -200,7 +199,7 @@ class BackupDirectory:
             sync_path(self.path)
 
     def remove_stray_marks(self) -> None:
-        """Remove the marks of the protected backups that an operator has deleted. The caller must hold the lock."""
+        """Remove the marks of the protected backups that are gone. The caller must hold the lock."""
         with self._timer:
             for mark in self.path.glob(f"*{PROTECTED_SUFFIX}"):
                 if parse_name(mark.stem) and not mark.with_suffix("").exists():

@@ -9,14 +9,17 @@ Invariants:
 - A link that a kept point needs is never removed. An increment is removed before its parent, so a crash between two
   removals leaves only whole chains.
 - A date alone never removes a backup. Each rule keeps a number of backups, which a jump of the clock cannot lower.
-- A protected backup is never removed. Later growth does not end the protection, because the new data may be other data.
-  Their number has no limit: if they fill the disk, the next backup fails, and removes nothing.
+- Each loss protects a backup, whatever was protected before it, because an earlier loss may have been intended.
+- A protected backup is not removed. Later growth does not end the protection, because the new data may be other data.
+  Their number has no limit: if they fill the disk, the next backup fails, and removes nothing. The one exception is a
+  series of similar losses in a schedule that keeps the last day, as when a queue fills and empties. After that day,
+  only the first backup of each hour of the series stays, and its last.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import pairwise, takewhile
+from collections.abc import Iterable, Sequence
+from itertools import takewhile
 from math import ceil
 from typing import Final
 
@@ -42,22 +45,17 @@ def scheduled(backups: Sequence[Backup], cluster: int, schedule: str) -> list[Ba
 # --- protection -------------------------------------------------------------------------------------------------------
 
 
-def to_protect(backups: Sequence[Backup], new: Backup, *, keeps_day: bool = False) -> list[Backup]:
+def to_protect(backups: Sequence[Backup], new: Backup) -> list[Backup]:
     """Return those of one schedule's sorted backups that become protected when `new` is added.
 
     The last one does if shards were reset since, or if it has more than `LOSS_FACTOR` times the data of `new`. A loss
     can also span backups, as when one is made during a flush. So the start of an unbroken decline is compared too.
-
-    `keeps_day` says that the schedule keeps all points of the last day. It then protects only one of the losses within
-    an hour that are alike, because a queue that fills and empties would otherwise protect a backup every few minutes.
     """
     if not backups:
         return []
     found = _before_loss(backups, new)
     if new.is_link and new.is_full:
         found |= _before_slow_loss(backups, new)
-    if keeps_day:
-        found = {backup for backup in found if not _has_protected_peer(backups, backup, new)}
     if backups[-1].lineage != new.lineage:
         found.add(backups[-1])
     return sorted(backup for backup in found if not backup.is_protected)
@@ -73,16 +71,11 @@ def _before_slow_loss(backups: Sequence[Backup], new: Backup) -> set[Backup]:
     found = set()
     for dump in _before_loss([backup for backup in backups if backup.is_full], new):
         since = [*backups[backups.index(dump) :], new]
-        was_sudden = any(_exceeds(earlier, later, LOSS_FACTOR) for earlier, later in pairwise(since))
-        if not was_sudden and not any(backup.is_protected for backup in since):
-            found.add(dump)
+        sudden = [at for at in range(1, len(since)) if _exceeds(since[at - 1], since[at], LOSS_FACTOR)]
+        decline = since[max(sudden, default=0) :]  # a sudden loss has been reported, but not what followed it
+        if _exceeds(decline[0], new, LOSS_FACTOR) and not any(backup.is_protected for backup in decline):
+            found.add(decline[0])
     return found
-
-
-def _has_protected_peer(backups: Sequence[Backup], backup: Backup, new: Backup) -> bool:
-    """Return whether a protected backup of the last hour has about as much data as `backup`, or more."""
-    recent = takewhile(lambda other: 0 <= new.date_ms - other.date_ms < 1000 * FULL_EVERY_S, reversed(backups))
-    return any(other.is_protected and not _exceeds(backup, other, LOSS_FACTOR) for other in recent)
 
 
 def _start_of_decline(backups: Sequence[Backup], new: Backup) -> Backup:
@@ -113,21 +106,39 @@ def removable(backups: Sequence[Backup], schedule: BackupSchedule) -> list[Backu
     """
     if not backups or schedule.is_manual:
         return []
+    protected = [backup for backup in backups if backup.is_protected]
     if schedule.kept_count is None:
         kept = _of_last_day(backups, schedule.every_s or 0)
         older_dumps = [backup for backup in backups if backup.is_full and backup not in kept]
         kept |= _first_of_periods(older_dumps, DAY_MS, DAILY_DUMPS)
         kept |= _first_of_periods(older_dumps, 7 * DAY_MS, WEEKLY_DUMPS)
+        kept |= _without_repetitions(protected)
     else:
-        kept = _newest(backups, schedule.kept_count)
+        kept = _newest(backups, schedule.kept_count) | set(protected)
     needed: set[int | None] = set()
     old = []
     for backup in reversed(backups):
-        if backup in kept or backup.is_protected or (backup.is_link and backup.number in needed):
+        if backup in kept or (backup.is_link and backup.number in needed):
             needed.add(backup.parent)
         else:
             old.append(backup)
     return [backup for backup in old if not backup.schedule][-1:] + [backup for backup in old if backup.schedule]
+
+
+def _without_repetitions(protected: Sequence[Backup]) -> set[Backup]:
+    """Return the protected backups, except those that have both an earlier peer that stays and a later peer."""
+    staying: list[Backup] = []
+    for index, backup in enumerate(protected):
+        later = (protected[at] for at in range(index + 1, len(protected)))
+        if not (_has_peer(backup, reversed(staying)) and _has_peer(backup, later)):
+            staying.append(backup)
+    return set(staying)
+
+
+def _has_peer(backup: Backup, nearest_first: Iterable[Backup]) -> bool:
+    """Return whether another backup within an hour has the same lineage, and about as much data or more."""
+    near = takewhile(lambda other: abs(other.date_ms - backup.date_ms) < 1000 * FULL_EVERY_S, nearest_first)
+    return any(other.lineage == backup.lineage and not _exceeds(backup, other, LOSS_FACTOR) for other in near)
 
 
 def _newest(backups: Sequence[Backup], count: int) -> set[Backup]:

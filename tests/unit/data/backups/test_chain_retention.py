@@ -39,12 +39,16 @@ def without(backups, removed):
     return sorted(set(backups) - set(removed))
 
 
-def protected_numbers(backups, *, keeps_day):
+def with_marks(backups):
     held = []
     for new in backups:
-        marked = to_protect(held, new, keeps_day=keeps_day)
-        held = [old._replace(is_protected=old.is_protected or old in marked) for old in held] + [new]
-    return [backup.number for backup in held if backup.is_protected]
+        marked = to_protect(held, new)
+        held = [old._replace(is_protected=True) if old in marked else old for old in held] + [new]
+    return held
+
+
+def protected_numbers(backups):
+    return [backup.number for backup in backups if backup.is_protected]
 
 
 @pytest.mark.parametrize(
@@ -122,23 +126,45 @@ def test_clock_that_jumps_forward_removes_no_more_than_a_steady_one():
 
 
 @pytest.mark.parametrize(
-    ("kinds", "counts", "keeps_day", "expected"),
+    ("kinds", "counts", "expected"),
     [
-        ("FiiiF", [100, 100, 100, 0, 0], True, [3]),
-        ("Fiiiii", [100, 0, 100, 0, 100, 0], True, [1]),
-        ("Fiiiii", [100, 0, 100, 0, 100, 0], False, [1, 3, 5]),
-        ("Fiii", [10, 0, 1000, 0], True, [1, 3]),
-        ("FiiiiiF", [100, 80, 80, 60, 60, 40, 40], True, [1]),
+        ("FiiiF", [100, 100, 100, 0, 0], [3]),
+        ("Fiiiii", [100, 0, 100, 0, 100, 0], [1, 3, 5]),
+        ("Fiii", [10, 0, 1000, 0], [1, 3]),
+        ("FiiiiiF", [100, 80, 80, 60, 60, 40, 40], [1]),
+        ("Fiii", [900, 425, 425, 24], [1, 3]),
+        ("FiiiiiiF", [900, 100, 80, 80, 60, 60, 40, 40], [1, 2]),
     ],
-    ids=["flush", "queue", "queue, few points kept", "larger loss", "slow loss"],
+    ids=["flush", "queue", "larger loss", "slow loss", "flush after a restore", "slow loss after a restore"],
 )
-def test_last_point_before_a_loss_is_protected(kinds, counts, keeps_day, expected):
-    assert protected_numbers(links(kinds, counts), keeps_day=keeps_day) == expected
+def test_last_point_before_a_loss_is_protected(kinds, counts, expected):
+    assert protected_numbers(with_marks(links(kinds, counts))) == expected
+
+
+def after_a_day(backups, schedule=HALF_HOURLY):
+    """Return the backups that stay when a day of newer ones has followed."""
+    held = backups + [link(1000 + at, START_MS + 2 * DAY_MS + at * 30 * MINUTE_MS, is_full=True) for at in range(49)]
+    return without(held, removable(held, schedule))
+
+
+def test_oscillating_size_keeps_one_chain_an_hour_and_the_last_after_a_day():
+    held = with_marks(links("Fi" * 90, [100, 0] * 90))
+    assert removable(held, HALF_HOURLY) == []
+    staying = after_a_day(held)
+    assert protected_numbers(staying) == [1, 61, 121, 179]
+    assert removable(staying, HALF_HOURLY) == []
+    assert protected_numbers(after_a_day(held, BackupSchedule("/backups", 60, 1))) == list(range(1, 180, 2))
+
+
+def test_larger_loss_and_reset_of_shards_outlast_the_series_around_them():
+    backups = links("Fi" * 6, [100, 0, 100, 0, 900, 0, 100, 0, 100, 0, 100, 0])
+    held = with_marks([backup._replace(lineage=int(backup.number > 7)) for backup in backups])
+    assert protected_numbers(after_a_day(held)) == [1, 5, 7, 9, 11]
 
 
 def test_loss_whose_mark_was_deleted_is_not_protected_again_by_the_next_dump():
     *earlier, new = links("FiiiF", [100, 100, 0, 0, 0])
-    assert to_protect(earlier, new, keeps_day=True) == []
+    assert to_protect(earlier, new) == []
 
 
 @pytest.mark.parametrize(("kinds", "chain"), [("FiFii", [3, 4, 5]), ("FiF", [3]), ("Fi_i", []), ("_i", []), ("", [])])

@@ -97,6 +97,12 @@ def test_status_advises_a_dry_run_for_any_number_of_protected_backups(count):
     assert "NOT PROTECTED" not in text
 
 
+def test_status_suggests_a_restore_of_the_protected_point():
+    harness = ManagerHarness()
+    send(harness, GOOD._replace(directory="/my backups", protected=2, newest_protected="zkv-000040-2027.zkv"))
+    assert "`zkv admin restore '/my backups' --point 40 --dry-run`" in backup_lines(harness.manager.status())[-1]
+
+
 def test_backup_of_another_cluster_is_not_shown():
     harness = ManagerHarness()
     assert harness.admin("report-backup", cluster=CLUSTER + 1, **GOOD.to_wire()) == {"cluster": CLUSTER}
