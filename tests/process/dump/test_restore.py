@@ -506,6 +506,10 @@ def test_increment_is_restored_and_a_damaged_link_stops_the_points_after_it(site
         assert "000003" in message
         assert message.endswith("pass --point 2")
         points[2].path.unlink(missing_ok=True)
+    message = site.restore("--to", local_time(points[2].date_ms), "--yes", status=2)["message"]
+    assert "zkv-000003-* is missing" in message
+    assert message.endswith("pass --point 2")
+    assert site.restore("--to", local_time(points[0].date_ms), "--dry-run")["point"]["number"] == 1
 
 
 def test_read_only_directory_needs_another_for_the_undo_file(site, kv, tmp_path, monkeypatch):

@@ -27,14 +27,16 @@ def describe_plan(source: Source, changes: Changes, cluster: int) -> str:
     date_ms = _date_of(source, changes)
     name = f"Point {source.point.number}" if source.point else "The undo file"
     zone = time.strftime("%Z", time.localtime(date_ms // 1000))
-    lines = [f"{name} is of {local_time(date_ms)} {zone}, and has {counted(dump.contents.keys, 'key')}."]
+    namespace = dump.selection.namespace
+    total = f", and has {counted(dump.contents.keys, 'key')}" if namespace is None else ""
+    lines = [f"{name} is of {local_time(date_ms)} {zone}{total}."]
     if dump.contents.head.cluster != cluster:
         lines.append(f"It is a backup of another cluster, {dump.contents.head.cluster:016x}.")
-    namespace = dump.selection.namespace
     into = dump.selection.into
     if namespace is not None:
         where = "" if into is None else f", as {describe_scope(into)}"
-        lines.append(f"It is limited to {describe_scope(namespace)}{where}. All other keys stay as they are.")
+        keys = counted(dump.contents.namespaces.get(namespace, 0), "key")
+        lines.append(f"It is limited to {describe_scope(namespace)} ({keys}){where}. All other keys stay as they are.")
     for effect in EFFECTS:
         count = changes.counts[effect]
         examples = f": {describe_keys(changes, effect)}" if count else ""
@@ -42,7 +44,7 @@ def describe_plan(source: Source, changes: Changes, cluster: int) -> str:
     lines += _lines_of_namespaces(changes.namespaces())
     if changes.expired:
         lines.append(f"Expired since the point, and not restored: {counted(changes.expired, 'key')}.")
-    if changes.has_kind(QUEUE) or changes.has_kind(STREAM):
+    if into is None and (changes.has_kind(QUEUE) or changes.has_kind(STREAM)):
         lines.append("Queues and streams go back too: newer items are deleted, and handled ones are delivered again.")
     return "\n".join(lines)
 

@@ -43,7 +43,19 @@ def by_date(points: Sequence[RestorePoint], date_ms: int, cluster: int) -> Resto
     if len(found) > 1:
         choices = "; ".join(f"the cluster {point.cluster:016x} has {describe(point)}" for point in found)
         raise UsageError(f"only other clusters have points before that time, so choose one with --point: {choices}")
+    _check_no_gap(_of_cluster(points, found[0].cluster), found[0], date_ms)
     return found[0]
+
+
+def _check_no_gap(points: Sequence[RestorePoint], chosen: RestorePoint, date_ms: int) -> None:
+    """Refuse if a backup is missing between the chosen point and the next. Its date is lost, and may be the better."""
+    next_number = min((point.number for point in points if point.date_ms > date_ms), default=0)
+    for point in points:
+        if point.missing is not None and chosen.number < point.missing < next_number:
+            advice = suggest_earlier(points, chosen, date_ms, point.path)
+            raise UsageError(
+                f"the backup zkv-{point.missing:06}-* is missing, and may be the last before that time. {advice}"
+            )
 
 
 def open_point(stack: ExitStack, point: RestorePoint, points: Sequence[RestorePoint]) -> DumpSource:
