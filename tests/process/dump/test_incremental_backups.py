@@ -11,6 +11,7 @@ from zkv.core.backups import BackupSchedule
 from zkv.data.backups import open_chain
 from zkv.data.backups.points import restore_points
 from zkv.data.backups.process import BackupProcess
+from zkv.text.cluster import local_time
 
 pytestmark = pytest.mark.process
 KEYS = {f"key{number}": random.Random(number).randbytes(100) for number in range(200)}
@@ -67,6 +68,14 @@ def test_increments_are_small_read_no_chain_log_nothing_and_can_be_loaded(cluste
     kv.delete("key1")
     assert run("admin", "load", str(second.path), "--yes", f"--manager={cluster.manager}").returncode == 0
     assert [kv.get("key0"), kv.get("key1")] == ["second", KEYS["key1"]]
+
+
+def test_load_and_verify_show_the_time_of_the_point(cluster, kv, tmp_path):
+    back_up(process_for(cluster, tmp_path), kv, 1, 2)
+    full, increment = restore_points(tmp_path)
+    assert f"Dumped at: {local_time(full.date_ms)}" in run("admin", "verify", str(full.path)).stdout
+    preview = run("admin", "load", str(increment.path), "--dry-run", f"--manager={cluster.manager}")
+    assert f"dumped at {local_time(increment.date_ms)}," in preview.stdout
 
 
 def test_backup_that_outlasts_the_interval_is_followed_by_a_gap(cluster, kv, tmp_path, monkeypatch):

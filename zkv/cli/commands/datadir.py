@@ -27,7 +27,7 @@ PATH is a dump, an increment, a directory of backups, a run directory, a cluster
 one node. The command verifies every checksum, and looks for missing and truncated files. It contacts no cluster.
 
 For a dump, it prints the date and the namespaces. For an increment, it also checks every file that the increment
-needs, and for a directory of backups, all restore points. It names the first faulty file of each chain.
+needs, and for a directory of backups, all points and undo files. It names the first faulty file of each chain.
 
 A copy of a data directory that was not taken after a clean stop is a fault. For a cluster, the command also checks
 that every shard has a complete replica.
@@ -45,11 +45,11 @@ Exit status: 0 no fault was found; 1 a fault was found; 2 PATH does not exist or
 @_json_option
 def verify(path: Path, json_: bool) -> None:
     """Check backups or a data directory offline, read-only."""
-    from zkv.cli.commands.verify_backups import check_points, points_at
+    from zkv.cli.commands.verify_backups import check_backups
 
-    points = points_at(path)
-    if points:
-        result, lines = check_points(path, points)
+    checked = check_backups(path)
+    if checked:
+        result, lines = checked
     else:
         result = _check_directory(path) if path.is_dir() else _check_dump(path)
         lines = _describe(result)
@@ -249,6 +249,7 @@ def _date(time_ms: int) -> str:
 
 
 def _describe(result: dict[str, Any]) -> list[str]:
+    from zkv.data.backups.points import date_of_point
     from zkv.data.format.restore_marks import HALF_RESTORED
 
     lines = []
@@ -261,7 +262,7 @@ def _describe(result: dict[str, Any]) -> list[str]:
         lines += [f"  an earlier WAL is set aside in {aside}" for aside in node["set_aside"]]
     if "namespaces" in result:
         lines += [
-            f"Dumped at: {_date(result['date_ms'] or result['cluster_ms'])}",
+            f"Dumped at: {_date(date_of_point(result['path']) or result['date_ms'] or result['cluster_ms'])}",
             f"Namespaces: {describe_namespaces(result['namespaces'])}",
         ]
     if result.get("half_restored"):

@@ -10,6 +10,7 @@ from zkv.cli.common.loads import describe_late_keys, describe_skipped, eviction_
 from zkv.core.key_names import name_of
 from zkv.core.namespaces import Key
 from zkv.core.protocol.collections import KIND_NAMES, QUEUE, STREAM
+from zkv.data.backups.points import date_of_point
 from zkv.data.dump_source.preview import KeptCollection, Preview, Rewound
 from zkv.data.dump_source.source import DumpSource
 from zkv.data.loading.room import Evictions
@@ -109,7 +110,7 @@ class LoadReport(NamedTuple):
         contents = self.dump.contents
         head = contents.head
         preview = self.outcome.preview
-        dumped_ms = head.date_ms or head.cluster_ms
+        dumped_ms = date_of_point(self.file) or head.date_ms or head.cluster_ms
         when = f", dumped at {local_time(dumped_ms)}" if dumped_ms else ""
         effect = f", {_describe_effect(preview)}" if preview else ""
         lines = [

@@ -98,6 +98,13 @@ def point_of_increment(file: str | os.PathLike[str]) -> RestorePoint | None:
     return next((point for point in restore_points(path.parent) if point.backup.name == path.name), None)
 
 
+def date_of_point(file: str | os.PathLike[str]) -> int | None:
+    """Return the date of a file that has the name of a backup. The head of a dump has the earlier date of its start."""
+    path = Path(file).resolve()
+    backup = parse_name(path.name)
+    return _date_of(path.parent, backup) if backup else None
+
+
 def _date_of(directory: Path, backup: Backup) -> int:
     """Return the date of a backup's cut. The time of its file refines a name with whole seconds, unless it is lost."""
     if backup.is_link:

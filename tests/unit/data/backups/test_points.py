@@ -1,4 +1,4 @@
-"""The restore points of a directory, and `zkv admin points`. Both need only the names of the files."""
+"""The restore points of a directory, and what `zkv admin points` and `zkv admin verify` say about them."""
 
 import json
 import os
@@ -6,6 +6,7 @@ import os
 import pytest
 from click.testing import CliRunner
 
+from zkv.cli.commands.datadir import verify
 from zkv.cli.commands.points import points
 from zkv.data.backups.directory import ALWAYS_LISTED, BackupDirectory, Written
 from zkv.data.backups.file_names import name_of, utc_of
@@ -100,3 +101,18 @@ def test_large_directory_is_listed_again_only_when_another_process_has_added_a_b
         with directory.locked():
             seen.append((directory.add(write_empty_dump, SCHEDULE).backup.number - count, len(listings)))
     assert seen == [(1, 1), (2, 1), (3, 1), (4, 2), (5, 3)]
+
+
+@pytest.mark.parametrize("has_point", [True, False])
+def test_verify_names_a_truncated_undo_file_in_a_directory(tmp_path, has_point):
+    undo = tmp_path / "zkv-undo-20260101T000000Z-0123abcd-all.undo"
+    for file in [undo, *create(tmp_path, int(has_point))]:
+        with file.open("wb") as sink:
+            write_empty_dump(sink)
+    intact = CliRunner().invoke(verify, [str(tmp_path)])
+    assert (intact.exit_code, intact.stdout.splitlines()[0]) == (0, "Intact undo files: 1 of 1.")
+    os.truncate(undo, undo.stat().st_size - 1)
+    truncated = CliRunner().invoke(verify, [str(tmp_path), "--json"])
+    result = json.loads(truncated.stdout)
+    assert (truncated.exit_code, result["ok"], result["broken_points"]) == (1, False, [])
+    assert [fault.split(":")[0] for fault in result["faults"]] == [undo.name]
