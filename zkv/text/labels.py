@@ -33,7 +33,7 @@ OPERATIONS: Final = {
     "watch or wait": ("watch", "await", "poll"),
     "mixed batch": ("mixed",),
     "dump": ("barrier", "release"),
-    "load": ("replace", "space"),
+    "load": ("replace", "space", "waiters"),
     "monitoring": ("queues", "groups", "usage", "size", "room"),
 }
 """Each word, and the operations that it covers, as `zkv.core.operations.label_of` names them."""
