@@ -53,15 +53,15 @@ class Follow:
         self.until(lambda: any(event["phase"] == phase for event in self.events("progress")[after:]), phase)
         return len(self.events("progress"))
 
-    def ends(self, status):
+    def ends(self, status, wait_s=WAIT_S):
         """Return the last event."""
-        assert self.process.wait(WAIT_S) == status, self.errors + self.output
+        assert self.process.wait(wait_s) == status, self.errors + self.output
         assert "Traceback" not in self.errors
         return self.events("end")[-1]
 
-    def finish(self, status=0, number=signal.SIGINT):
+    def finish(self, status=0, number=signal.SIGINT, wait_s=WAIT_S):
         self.process.send_signal(number)
-        return self.ends(status)
+        return self.ends(status, wait_s)
 
 
 class RestartableRedis(redis.Redis):

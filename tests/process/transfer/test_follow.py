@@ -471,7 +471,7 @@ def test_large_collections_that_never_hold_still_are_followed(source, kv, follow
         following = follow(url_of(source))
         source.set("small", "1")
         following.until(lambda: kv.exists("small"), "other keys are copied")
-    following.finish()
+    following.finish(wait_s=4 * WAIT_S)  # it reads 133,000 items three more times
     assert list(kv.deque("jobs")) == [job.decode() for job in source.lrange("jobs", 0, -1)]
     assert len(kv.stream("log")) == source.xlen("log")
 
