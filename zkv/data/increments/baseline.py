@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from itertools import compress, count, islice, repeat
 from operator import ne
 from typing import Final, NamedTuple
@@ -75,17 +76,29 @@ class Comparison:
 
     def __init__(self, old: ShardBaseline) -> None:
         self._old = old
-        self._old_keys: list[Key] = wire.unpack(old.packed_keys)
-        self._unsent = dict(zip(self._old_keys, count()))
-        """The old keys that `changes_in` has not seen, with their indices."""
         self._unkept = set(old.versions)
         """The old versions that `keep` has not seen."""
         self.since = old.position if len(self._unkept) == len(old.versions) else 0
         """The position up to which a version identifies its row. It is 0 if rows share a version."""
-        self._keys: list[Key] = []
-        self._versions = array("Q")
-        self._sizes = array("I")
-        """These three describe the rows that `changes_in` has seen."""
+        self._added_keys: list[Key] = []
+        self._versions = array("Q", old.versions)
+        self._sizes = array("I", old.sizes)
+        """These two columns have the present rows of the old keys, followed by those of the added keys."""
+
+    @cached_property
+    def _old_keys(self) -> list[Key]:
+        keys: list[Key] = wire.unpack(self._old.packed_keys)
+        return keys
+
+    @cached_property
+    def _unsent(self) -> dict[Key, int]:
+        """The old keys that `changes_in` has not seen, with their indices.
+
+        It omits the rows that were kept before its first use, since those are not sent. In a small shard, most were.
+        """
+        places = compress(count(), map(self._unkept.__contains__, self._old.versions))
+        keys = self._old_keys
+        return {keys[place]: place for place in places}
 
     def keep(self, packed_versions: bytes) -> bool:
         """Record that the rows with these versions are unchanged. Return False if the baseline lacks one of them."""
@@ -100,26 +113,45 @@ class Comparison:
         places = list(map(self._unsent.pop, rows.keys, repeat(None)))
         old_versions = [0 if place is None else self._old.versions[place] for place in places]  # no row has version 0
         changed = differing(versions, old_versions)
-        self._keys += rows.keys
-        self._versions += versions
-        self._sizes.extend(_sizes_of(rows))
-        return Changes(select(rows, changed), bytes([places[at] is None for at in changed]))
+        changed_rows = select(rows, changed)
+        for at, size in zip(changed, _sizes_of(changed_rows), strict=True):
+            place = places[at]
+            if place is None:
+                self._added_keys.append(rows.keys[at])
+                self._versions.append(versions[at])
+                self._sizes.append(size)
+            else:
+                self._versions[place] = versions[at]
+                self._sizes[place] = size
+        return Changes(changed_rows, bytes([places[at] is None for at in changed]))
 
     def deletions(self, shard: int, attempt: int) -> Iterator[Changes]:
         """Yield the keys that only the baseline has."""
-        unkept_keys = compress(self._old_keys, map(self._unkept.__contains__, self._old.versions))
-        deleted = filter(self._unsent.__contains__, unkept_keys)
+        deleted = map(self._old_keys.__getitem__, self._deleted_places())
         while keys := list(islice(deleted, DELETED_AT_ONCE)):
             zeros = bytes(8 * len(keys))
             yield Changes(Entries(shard, attempt, keys, zeros, [None] * len(keys), zeros), bytes(len(keys)))
 
     def result(self, position: int) -> ShardBaseline:
         """Return the baseline of the present rows."""
-        are_kept = [version not in self._unkept for version in self._old.versions]
-        keys = [*compress(self._old_keys, are_kept), *self._keys]
-        versions = array("Q", list(compress(self._old.versions, are_kept))) + self._versions
-        sizes = array("I", list(compress(self._old.sizes, are_kept))) + self._sizes
+        versions = self._versions
+        sizes = self._sizes
+        deleted = self._deleted_places()
+        if not self._added_keys and not deleted:
+            return self._old._replace(position=position, versions=versions, sizes=sizes, data_bytes=sum(sizes))
+        keys = self._old_keys + self._added_keys
+        if deleted:
+            remain = [True] * len(keys)
+            for place in deleted:
+                remain[place] = False
+            keys = list(compress(keys, remain))
+            versions = array("Q", list(compress(versions, remain)))
+            sizes = array("I", list(compress(sizes, remain)))
         return ShardBaseline(position, wire.pack(keys), versions, sizes, count_keys(keys), sum(sizes))
+
+    def _deleted_places(self) -> list[int]:
+        """Return the indices of the old keys that were neither kept nor sent."""
+        return [place for place in self._unsent.values() if self._old.versions[place] in self._unkept]
 
 
 def _sizes_of(rows: Entries) -> list[int]:
