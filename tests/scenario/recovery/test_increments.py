@@ -13,6 +13,7 @@ from zkv.core.cluster_version import PREVIOUS
 from zkv.core.node.scans import scan
 from zkv.core.operations import BARRIER, SCAN
 from zkv.core.protocol import fields, inline, wire
+from zkv.core.shardmap import shard_of
 from zkv.data.increments.baseline import baseline_of
 from zkv.data.increments.links import LinkReader
 
@@ -189,6 +190,22 @@ def test_unchanged_entries_are_listed_by_their_versions_and_take_no_room_in_a_pa
     added = bench.put("P", S3, "added").version
     keys, versions, values, _, cursor, _ = scan_since(bench, CHANGES, max(unchanged)).value
     assert (keys, wire.unpack_u64(versions), values, cursor) == ([S3], [added, *unchanged], ["added"], None)
+
+
+@pytest.mark.parametrize("page_keys", [1, 3])
+def test_page_that_is_full_of_changes_leaves_the_other_entries_to_the_next(chain, monkeypatch, page_keys):
+    keys = [key for key in map(str, range(200)) if shard_of(key, 2) == shard_of(S, 2)]
+    chain.bench.put("P", keys, ["old"] * len(keys))
+    chain.add_link()
+    monkeypatch.setattr(scan, "PAGE_KEYS", page_keys)
+    changed = keys[2:8] + keys[-1:]
+    chain.bench.put("P", changed, ["new"] * len(changed))
+    chain.add_link()
+    records = list(LinkReader(io.BytesIO(chain.files[-1].data)))
+    assert {changes.rows.attempt for changes in records} == {1}
+    assert max(len(changes.rows.keys) for changes in records) <= page_keys
+    assert len(chain.stored()) == len(changed)
+    assert chain.point() == chain.present()
 
 
 def test_changes_that_need_many_pages_are_stored_at_the_first_attempt(chain, monkeypatch):

@@ -19,6 +19,7 @@ from zkv.core.node.entries.stored import (
     expires_ms_of,
     is_live,
     is_tombstone,
+    live_versions_of,
     pack_entries,
     pack_entry,
     packed_values,
@@ -60,6 +61,9 @@ def test_column_functions_match_single_entry_functions(rows: list[Entry]) -> Non
     assert pack_entries(versions, values, None) == [pack_entry(version, value, 0) for version, value, _ in rows]
     assert list(map(list, columns_of(entries))) == [versions, values, expiries]
     assert list(versions_of(entries)) == versions
+    for cluster_ms in (0, *expiries):
+        live_versions = [version_of(entry) if is_live(entry, cluster_ms) else 0 for entry in entries]
+        assert live_versions_of(entries, cluster_ms) == live_versions
     assert wire.unpack(packed_values(entries)) == values
     assert size_of_all_stored(entries) == sum(map(size_of_stored, entries))
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, MutableSequence, Sequence
 from contextlib import suppress
 from itertools import repeat, starmap
+from math import inf
 from operator import add, countOf, itemgetter
 from struct import Struct, error
 from typing import Any, Final, NamedTuple
@@ -82,6 +83,9 @@ _JOINED_AT_ONCE: Final = 256
 _MIN_ROWS: Final = 64
 _MAX_ROW_BYTES: Final = VALUE_OFFSET + 2 + 32
 """Bounds on the number and the length of the entries that are faster to copy by columns of bytes than one by one."""
+
+_START_BYTES: Final = VALUE_OFFSET + 8
+"""The start of a packed entry, as three 64-bit numbers: its version, its expiry, and the first bytes of its value."""
 
 _VERSION_PART: Final = slice(8)
 _VALUE_PART: Final = slice(VALUE_OFFSET, None)
@@ -346,6 +350,24 @@ def are_live(entries: Sequence[Any], cluster_ms: int) -> list[bool]:
         else is_live(entry, cluster_ms)
         for entry in entries
     ]
+
+
+def live_versions_of(entries: Sequence[StoredEntry], cluster_ms: int) -> list[int]:
+    """Return the versions of `entries`, with 0 for those that are not live. Packed ones are read by columns."""
+    try:
+        starts = Struct(f"{_START_BYTES}s" * len(entries)).pack(*entries)  # this cuts or pads each entry
+    except error:  # some entry is a tuple
+        return [version_of(entry) if is_live(entry, cluster_ms) else 0 for entry in entries]
+    numbers = wire.unpack_array("Q", starts)
+    versions = numbers[::3].tolist()
+    first_bytes = starts[VALUE_OFFSET::_START_BYTES]
+    if _NIL in first_bytes:
+        versions = [0 if byte == _NIL else version for version, byte in zip(versions, first_bytes, strict=True)]
+    expiries = numbers[1::3]
+    if min(filter(None, expiries), default=inf) <= cluster_ms:
+        rows = zip(versions, expiries, strict=True)
+        versions = [0 if 0 < expires_ms <= cluster_ms else version for version, expires_ms in rows]
+    return versions
 
 
 def size_of_stored(entry: StoredEntry) -> int:

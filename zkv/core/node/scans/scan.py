@@ -27,15 +27,16 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import compress, islice, repeat
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from zkv.core.columns import types_in
 from zkv.core.gateway_keys import is_subscribers
 from zkv.core.keys import EPHEMERAL_LIST, any_special, is_internal
 from zkv.core.namespaces import ConfinedPrefix, hidden_from, is_same_prefix, is_shown, split
 from zkv.core.node.collections.dumped_members import DumpedMembers
 from zkv.core.node.dumps.dump_barrier import Snapshot
 from zkv.core.node.entries.sizes import size_of_all
-from zkv.core.node.entries.stored import StoredEntry, are_live, columns_of, count_inline_members, versions_of
+from zkv.core.node.entries.stored import StoredEntry, are_live, columns_of, count_inline_members, live_versions_of
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.contents import TableView
 from zkv.core.node.storage.selections import matching
@@ -54,7 +55,7 @@ TESTED_PER_SORTED: Final = 16
 """Comparing this many keys with a prefix counts as much as sorting one key."""
 LEARNED_PER_SORTED: Final = 4
 """Searching this many entries for the headers of collections counts as much as sorting one key."""
-LISTED_PER_SORTED: Final = 4
+LISTED_PER_SORTED: Final = 8
 """Listing the versions of this many unchanged entries counts as much as sorting one key."""
 PART_BITS: Final = 56
 """A hash is shifted right by this many bits to get its part, which gives 256 parts."""
@@ -71,6 +72,16 @@ Key = str | bytes
 Ranked = tuple[int, Key, StoredEntry | None]
 """(hash, key, entry). The entry is None except in a frozen scan."""
 _row_hash: Final = itemgetter(0)
+
+
+class _Chunk(NamedTuple):
+    """What an `UnsortedScan` has selected in a part of its copy."""
+
+    keys: list[Key]
+    entries: list[StoredEntry]
+    cost: int
+    end: int
+    """The index at which the next part begins."""
 
 
 class Budget:
@@ -308,16 +319,16 @@ class UnsortedScan(ShardScan):
             if count < 1:
                 break
             while True:
-                more_keys, more_entries, more_cost = self._select(table, first, count, cluster_ms)
-                size = self._size_of(more_keys, more_entries)
-                if count == 1 or (size <= max_bytes and more_cost <= max_keys):
+                chunk = self._select(table, first, count, cluster_ms)
+                size = self._size_of(chunk.keys, chunk.entries)
+                if count == 1 or (size <= max_bytes and chunk.cost <= max_keys):
                     break
                 count //= 2  # the values are large, or hold many members
                 is_full = True
-            keys += more_keys
-            entries += more_entries
-            first += count
-            cost += more_cost
+            keys += chunk.keys
+            entries += chunk.entries
+            first = chunk.end
+            cost += chunk.cost
             max_bytes -= size
             if not self._copy.columns(first, 1)[0]:  # the copy has no further key
                 return keys, entries, None, cost
@@ -325,8 +336,8 @@ class UnsortedScan(ShardScan):
                 is_full = True
         return keys, entries, self._tag << INDEX_BITS | first, cost
 
-    def _select(self, table: TableView, first: int, count: int, cluster_ms: int) -> tuple[list[Key], list[Any], int]:
-        """Return the keys and entries that the scan selects in a part of its copy, and the cost of that."""
+    def _select(self, table: TableView, first: int, count: int, cluster_ms: int) -> _Chunk:
+        """Select at most `count` keys from the index `first` on, at a cost of at most `count` and their members."""
         entries: list[Any]
         keys, entries = self._copy.columns(first, count)
         cost = len(keys)
@@ -341,17 +352,19 @@ class UnsortedScan(ShardScan):
         entries = list(compress(entries, chosen))
         if self.lists_members:
             cost += count_inline_members(entries)
-        return keys, entries, cost
+        return _Chunk(keys, entries, cost, first + count)
 
 
 class ChangesScan(UnsortedScan):
     """A dump's scan whose pages have only the entries that were written after the position `since` (SAFETY 49)."""
 
-    __slots__ = ("_since", "_unchanged")
+    __slots__ = ("_has_tested", "_since", "_unchanged")
 
     def __init__(self, state: NodeState, source: Snapshot, prefix: Key, tag: int, since: int) -> None:
         super().__init__(state, source, prefix, wire.SCAN_FROZEN, tag, is_dump=True)
         self._since = since
+        self._has_tested = False
+        """Whether the keys of the last chunk needed tests. Those of the next one then probably need them too."""
         self._unchanged: dict[int, bytes] = {}
         """The first index of each part of the last page -> the versions that it has left out."""
 
@@ -367,20 +380,29 @@ class ChangesScan(UnsortedScan):
         self._unchanged = {}
         return super().page(table, cursor, cluster_ms, max_bytes, max_keys)
 
-    def _select(self, table: TableView, first: int, count: int, cluster_ms: int) -> tuple[list[Key], list[Any], int]:
-        keys, entries = self._copy.columns(first, count)
-        cost = -(-len(keys) // LISTED_PER_SORTED)
-        chosen = are_live(entries, cluster_ms)
-        if self._selects or any_special(keys):
-            chosen = [is_live and self._is_selected(key) for key, is_live in zip(keys, chosen, strict=True)]
-            cost = len(keys)
-        versions = versions_of(entries)
-        changed = [at for at, version in enumerate(versions) if version > self._since and chosen[at]]
+    def _select(self, table: TableView, first: int, count: int, cluster_ms: int) -> _Chunk:
+        keys, entries = self._copy.columns(first, count if self._has_tested else LISTED_PER_SORTED * count)
+        # Only bytes can be special, and their types cause fewer cache misses than comparing the keys does.
+        needs_tests = self._selects is not None or (types_in(keys) != {str} and any_special(keys))
+        self._has_tested = needs_tests
+        if needs_tests:  # testing a key costs as much as sorting it
+            del keys[count:], entries[count:]
+        versions = live_versions_of(entries, cluster_ms)
+        if needs_tests:
+            for at, key in enumerate(keys):
+                if not self._is_selected(key):
+                    versions[at] = 0
+        since = self._since
+        changed = [at for at, version in enumerate(versions) if version > since]
+        if len(changed) > count:  # the chunk ends before the first change for which it has no room
+            del versions[changed[count] :], changed[count:]
+        examined = len(versions)
+        cost = examined if needs_tests else max(-(-examined // LISTED_PER_SORTED), len(changed))
         for at in changed:
-            chosen[at] = False
-        self._unchanged[first] = wire.pack_u64(compress(versions, chosen))  # a retry with fewer keys replaces this
+            versions[at] = 0
+        self._unchanged[first] = wire.pack_u64(list(filter(None, versions)))  # a retry with fewer keys replaces this
         entries = [entries[at] for at in changed]
-        return [keys[at] for at in changed], entries, max(cost, len(changed)) + count_inline_members(entries)
+        return _Chunk([keys[at] for at in changed], entries, cost + count_inline_members(entries), first + examined)
 
 
 def _frozen_selection(prefix: Any, *, is_dump: bool) -> Callable[[Key], bool] | None:
