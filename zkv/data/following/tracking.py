@@ -1,7 +1,7 @@
 """Learns from Redis which keys change, through client tracking in broadcast mode.
 
 Redis names the keys of all its databases, without saying which. It sends a null instead of names when a database is
-flushed. It names no stream whose consumer groups change, and older releases send nothing for SWAPDB.
+flushed. It names no stream whose consumer groups change, and not every version of Redis reports SWAPDB.
 
 The connection uses RESP3, in which names arrive between the replies, so the user needs no right to subscribe. A thread
 keeps reading it while the follower is busy, because the names would otherwise fill the memory of Redis.
