@@ -15,6 +15,7 @@ from tests.simulator.checks.write_ledger import WriteLedger
 from tests.simulator.cluster import SimCluster
 from tests.simulator.composition import compose
 from tests.simulator.disk import SimDisk, Volume
+from tests.simulator.faults.backups import Backups
 from tests.simulator.faults.slow_disks import SlowDisks
 from tests.simulator.hosts.part import Disturbed
 from tests.simulator.processes import LONG_TTL_MS, MANAGER_PID, ClientProcess
@@ -207,6 +208,28 @@ def test_operator_adopts_a_copy_if_the_last_replica_dies_before_the_map_shows_th
 def test_lost_shard_is_a_violation_if_its_last_replica_had_a_working_wal():
     with pytest.raises(Violation, match="do not rejoin"):
         outlive_last_wal(is_excused=False).check_recovery()
+
+
+@pytest.mark.parametrize("stage", ["healthy", "excused", "listed again"])
+def test_node_is_not_restored_if_the_other_replica_is_disqualified_without_a_mark(stage):
+    sim = DiskCluster(1, ClusterSettings(nodes=2, replicas=2, shards=1))
+    backups = Backups(sim, sim.rng, lambda: not sim.map.version)
+    backups.begin()
+    call(sim, operations.PUT, "old")
+    logging, hung = (sim.by_boot[boot] for boot in sim.map.shards[0].replicas)
+    if stage != "healthy":
+        hung.drive.stalls_until_ms = float("inf")
+        writer = sim.processes["writer"] = ClientProcess(sim, "writer", subscribed=True)
+        writer.submit(operations.PUT, ["other"], ["value"], 500.0, ([], writer.kill))
+        until(sim, lambda: not sim.map.members[hung.boot].disk)
+    if stage == "listed again":
+        until(sim, lambda: all(node.core.map.members[hung.boot].disk for node in sim.nodes.values()))
+        until(sim, lambda: sim.map.members[hung.boot].disk and hung.wal.trouble == FAILED)
+    sim.crash_manager()
+    for name in sim.nodes:
+        sim.crash_node(name)
+    assert not hung.drive.is_marked
+    assert backups.restore_node(logging.name) == (stage == "healthy")
 
 
 @pytest.mark.parametrize(("drift", "is_early"), [(0.1, False), (0.15, True)])
