@@ -452,6 +452,14 @@ class ManagerProcess(SimulatedProcess):
         self.offset_ms = former.now_ms()
         self.sim.counters["managers restarted without a reboot"] += 1
 
+    def date_ms(self) -> int:
+        """Return what the wall clock shows now."""
+        return self.wall_ms + int(self.sim.clock.now_ms - self.born_ms)
+
+    def advance_date(self, earliest_ms: int) -> None:
+        """Set the wall clock forward to `earliest_ms` if it now shows an earlier time."""
+        self.wall_ms += max(0, earliest_ms - self.date_ms())
+
     def apply_reconfig_rates(self) -> None:
         """Copy the cluster's `reconfig_rates` to the core."""
         core = self.core
@@ -461,10 +469,9 @@ class ManagerProcess(SimulatedProcess):
         probes = self.probes
         self.probes = []
         frames = [(source if isinstance(source, bytes) else b"", frame) for source, frame in self.drain()]
-        wall_ms = self.wall_ms + int(self.sim.clock.now_ms - self.born_ms)
         if self._wakeups % forged_frames.STEP_INTERVAL == 0:
             frames += forged_frames.for_manager(self.core.map)
-        effects = self.core.step(frames, self.now_ms(), probes, wall_ms)
+        effects = self.core.step(frames, self.now_ms(), probes, self.date_ms())
         effects = [
             effect for effect in effects if not (isinstance(effect, Send) and effect.route == forged_frames.ROUTE)
         ]

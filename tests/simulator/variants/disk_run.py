@@ -156,13 +156,13 @@ class DiskCluster(SimCluster):
         super().step_process(process)
 
     def start_manager(self) -> ManagerProcess:
-        manager = super().start_manager()
-        manager.wall_ms = max(manager.wall_ms, int(self.clock.now_ms) + WALL_MS)
+        manager = super().start_manager()  # with standbys, this is the leader, which may have been running for long
+        manager.advance_date(int(self.clock.now_ms) + WALL_MS)
         # Clients ignore lower versions, so the clock must not be behind that of a manager whose map they have.
         seen = (process.core.map.version for process in self.processes.values() if isinstance(process, ClientProcess))
         version = max(seen, default=0)
         if version > manager.core.map.version:
-            manager.wall_ms = max(manager.wall_ms, ORIGIN_MS + (version >> MAPS_PER_MS_BITS) + 1)
+            manager.advance_date(ORIGIN_MS + (version >> MAPS_PER_MS_BITS) + 1)
         return manager
 
 

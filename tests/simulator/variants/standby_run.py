@@ -100,9 +100,8 @@ class StandbyProcess(ManagerProcess):
         self.probes = []
         reply = self.store_reply
         self.store_reply = None
-        wall_ms = self.wall_ms + int(self.sim.clock.now_ms - self.born_ms)
         led = self.leadership.election.leads
-        effects, request = self.leadership.step(self.drain(), self.now_ms(), probes, wall_ms, reply=reply)
+        effects, request = self.leadership.step(self.drain(), self.now_ms(), probes, self.date_ms(), reply=reply)
         if led and not self.leadership.election.leads:
             self.sim.counters["leaders deposed"] += 1
             self._decided = []
