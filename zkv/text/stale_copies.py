@@ -22,7 +22,7 @@ def describe_copy(copy: Mapping[str, Any]) -> str:
         age = time.strftime("fell out of sync at %Y-%m-%d %H:%M:%S", time.localtime(copy["out_of_sync_ms"] // 1000))
     text = f"on {as_text(copy['node'])}, which {age}"
     if copy["incomplete"]:
-        text += ", and whose WAL has GAPS, so that earlier writes may be missing too"
+        text += ", and whose WAL is INCOMPLETE, so that earlier writes may be missing too"
     other = copy["later_writes_on"]
     if other:
         text += f"; {as_text(other)} has later writes, but its copy may have gaps (--node chooses it)"

@@ -213,7 +213,7 @@ class MapBuilder:
             names = join_names(sorted({members[entry.primary].name for entry in made.values()}))
             text = f"an operator adopted the copies of {len(made)} shards on {names}, which may lack later writes"
             if any(requested[number].copy.is_incomplete for number in made):
-                text += ", and have gaps"
+                text += ", and may have gaps"
             state.log.add("adopted", text, shards=len(made), first=min(made))
         return made
 

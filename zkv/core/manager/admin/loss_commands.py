@@ -6,9 +6,10 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
+from zkv.core.disk_room import NOT_DURABLE, WAITING
 from zkv.core.manager.admin.refusal import CommandRefused
 from zkv.core.manager.cluster_state import ClusterState
-from zkv.core.manager.event_log import join_names
+from zkv.core.manager.event_log import EventLog, join_names
 from zkv.core.manager.shards.lost_shards import describe_offers, possible_survivors, remedy
 from zkv.core.manager.shards.stale_offers import Offer, newest
 from zkv.core.manager.state.diverged_nodes import describe_diverged
@@ -107,10 +108,18 @@ def _describe(state: ClusterState, offers: Iterable[Offer]) -> list[dict[str, An
     departures: dict[str, list[tuple[int, int]]] = defaultdict(list)
     for event in state.log.of_kinds(_DEPARTURES):
         departures[event.data["boot"]].append((event.data.get("map_version", 0), event.time_ms))
+    unlogged_ms = _unlogged_since_ms(state.log)
 
     def since_ms(copy: CopyReport) -> int | None:
-        later = (time_ms for version, time_ms in departures[f"{copy.holder:016x}"] if version >= copy.changed)
-        return None if copy.is_restored else min(filter(None, (*later, copy.since_ms)), default=None)
+        if copy.is_restored:
+            return None
+        holder = f"{copy.holder:016x}"
+        times = [time_ms for version, time_ms in departures[holder] if version >= copy.changed]
+        if copy.since_ms:
+            times.append(copy.since_ms)
+        elif holder in unlogged_ms:  # a copy from a WAL ends with that WAL, even if its node stayed in sync
+            times.append(unlogged_ms[holder])
+        return min(times, default=None)
 
     members = state.roster.members
     groups: dict[tuple[Any, ...], list[int]] = defaultdict(list)
@@ -122,6 +131,17 @@ def _describe(state: ClusterState, offers: Iterable[Offer]) -> list[dict[str, An
         flaws = copy.is_restored, copy.is_incomplete, later_writes_on
         groups[members[boot].name, since_ms(copy), *flaws].append(copy.shard)
     return [dict(zip(_FIELDS, values, strict=True), shards=shards) for values, shards in groups.items()]
+
+
+def _unlogged_since_ms(log: EventLog) -> dict[str, int]:
+    """Return the Unix time at which each WAL that has not recovered stopped being written, by hexadecimal boot id."""
+    since_ms: dict[str, int] = {}
+    for event in log.of_kinds(("disk",)):
+        if event.data["trouble"] in NOT_DURABLE | WAITING:
+            since_ms.setdefault(event.data["boot"], event.time_ms)
+        else:
+            since_ms.pop(event.data["boot"], None)
+    return since_ms
 
 
 def _lost_shards(state: ClusterState, args: Mapping[str, Any], verb: str) -> list[int]:

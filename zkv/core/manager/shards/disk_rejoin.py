@@ -176,7 +176,7 @@ class DiskRejoin:
                     holder=min(own),
                     since_ms=0,
                     is_restored=claim.is_restored,
-                    is_incomplete=claim.is_incomplete,
+                    is_incomplete=not self._is_complete(boot, own, members),
                 )
                 offers.append(Offer(boot, copy))
         return offers

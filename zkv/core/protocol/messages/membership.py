@@ -88,7 +88,7 @@ class CopyReport(NamedTuple):
     """The cluster time at which a running node learned that it was out of sync, or 0."""
     is_restored: Flag
     is_incomplete: Flag
-    """Whether the copy comes from a WAL that has gaps."""
+    """Whether the copy comes from a WAL that has gaps or was no longer written (SAFETY 35)."""
 
 
 @body_of(wire.JOIN, as_map)

@@ -55,7 +55,8 @@ def test_wal_that_was_not_written_to_the_end_is_only_offered_for_adoption(has_ga
     lost.stale.record(OTHER, 9, [copy_at(5)])
     assert lost.restore() is None
     offers = lost.rejoin.waiting(0, SHARD, lost.members) + lost.stale.of(0, lost.members)
-    assert newest(offers).boot == (OTHER if has_gaps else RESTARTED)
+    assert [(offer.boot, offer.copy.is_incomplete) for offer in offers] == [(RESTARTED, True), (OTHER, False)]
+    assert newest(offers).boot == OTHER
 
 
 def test_recent_wal_with_gaps_does_not_win_against_a_stale_copy():
