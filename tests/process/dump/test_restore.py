@@ -189,6 +189,22 @@ def test_restore_chooses_the_last_point_before_the_time(site, kv):
     assert kv.get("a") == 1
 
 
+@pytest.mark.parametrize(("release", "status"), [("0.7.0", 2), ("0.8.0", 0)])
+def test_dump_without_the_date_of_its_cut_is_chosen_only_for_a_time_after_its_end(
+    site, kv, monkeypatch, release, status
+):
+    monkeypatch.setattr("zkv.data.dumping.cluster.__version__", release)
+    kv.put("a", 1)
+    point = site.back_up()
+    kv.put("a", 2)
+    moment = "--to", "0s", "--dry-run"
+    eventually(lambda: 1000 * time.time() > point.backup.date_ms + 1001, "the second in its name passes")
+    assert counts(site.restore(*moment)) == (0, 1, 0)
+    os.utime(point.path, (time.time() + 3600, time.time() + 3600))
+    assert ("--point" in site.restore(*moment, status=status).get("message", "")) == bool(status)
+    assert counts(site.restore("--point", point.number, "--dry-run")) == (0, 1, 0)
+
+
 def test_restore_shows_its_plan_and_changes_nothing_without_consent(site, kv):
     kv.put("a", 1)
     site.back_up()

@@ -103,7 +103,10 @@ class Source:
             self.point = choice.by_date(self.points, self._date_ms, cluster)
         else:
             self.point = choice.by_number(self.points, number)
-        return self._selected(choice.open_point(stack, self.point, self.points))
+        dump = choice.open_point(stack, self.point, self.points)
+        if number is None:
+            choice.check_cut_precedes(self.point, dump.contents.head.writer, self._date_ms)
+        return self._selected(dump)
 
     def _selected(self, dump: DumpSource) -> DumpSource:
         namespace = self._options.namespace

@@ -13,6 +13,7 @@ from zkv.data.format import BadDump
 from zkv.data.format.summary import ignore_progress
 from zkv.data.increments.chains import BrokenChain
 from zkv.errors import UsageError
+from zkv.migrations.dump_dates import is_dated_by_start
 from zkv.text.cluster import local_time
 
 
@@ -56,6 +57,21 @@ def _check_no_gap(points: Sequence[RestorePoint], chosen: RestorePoint, date_ms:
             raise UsageError(
                 f"the backup zkv-{point.missing:06}-* is missing, and may be the last before that time. {advice}"
             )
+
+
+def check_cut_precedes(point: RestorePoint, writer: str, date_ms: int) -> None:
+    """Raise UsageError if a point may have writes from after a date, although its name has an earlier one.
+
+    A dump makes a new cut after each failover. Without the date of that cut, only the time of the file bounds it.
+    """
+    if not is_dated_by_start(writer):
+        return
+    written_ms = point.path.stat().st_mtime_ns // 10**6
+    if written_ms > date_ms:
+        raise UsageError(
+            f"{describe(point)} may show a moment after that time, because {writer} has recorded only its start, and "
+            f"its file was written until {local_time(written_ms)}: choose this or another point with --point"
+        )
 
 
 def open_point(stack: ExitStack, point: RestorePoint, points: Sequence[RestorePoint]) -> DumpSource:
