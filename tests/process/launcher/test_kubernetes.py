@@ -385,7 +385,9 @@ def test_new_volumes_for_all_of_etcd_bring_back_a_member_that_has_lost_its_own(k
         shutil.rmtree(kubelet.home / ETCD[0])
         kubelet.create(ETCD[0])
         assert kubelet.running[ETCD[0]].wait(WAIT_S) != 0
-        assert "has already been bootstrapped" in (kubelet.home / f"{ETCD[0]}.log").read_text()
+        # If the other members answer its first question too late, it notices the loss at the leader's heartbeat.
+        log = (kubelet.home / f"{ETCD[0]}.log").read_text()
+        assert "has already been bootstrapped" in log or "raft log corrupted, truncated, or lost" in log
         kubelet.delete(*ETCD)
         for pod in ETCD:
             shutil.rmtree(kubelet.home / pod)
