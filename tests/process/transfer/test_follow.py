@@ -331,6 +331,28 @@ def test_way_back_after_a_partial_move_keeps_the_keys_of_other_programs(source, 
     assert sorted(source.keys()) == [b"invoice:1", b"user:1"]
 
 
+def test_second_export_does_not_undo_the_writes_since_the_way_back(source, kv, follow, run):
+    source.mset({"user:1": "1", "user:2": "2", "job:1": "3"})
+    follow(url_of(source)).finish()
+    kv.mput({"user:1": "in zkv", "job:1": "in zkv"})
+    export = "client", "export", url_of(source), "--other-keys", "delete", "--yes"
+    run(*export, "--prefix", "user:", "--dry-run")
+    run(*export, "--prefix", "user:")
+    source.mset({"user:1": "newer", "user:3": "new"})
+    source.delete("user:2")
+    for options in [], ["--prefix", "user:"], ["--prefix", "user:1"], ["--if-absent"], ["--dry-run"]:
+        assert "zkv delete --tuple zkv:way-back" in run(*export, *options, status=2).stderr
+    run(*export, "--prefix", "job:")
+    run(*export, "--prefix", "user:", status=2)
+    assert source.mget("user:1", "user:2", "user:3", "job:1") == [b"newer", None, b"new", b"in zkv"]
+
+    run("client", "delete", "--tuple", "zkv:cutover")
+    follow(url_of(source), "--yes").finish()
+    run(*export)
+    run("client", "delete", "--tuple", "zkv:way-back")
+    run(*export)
+
+
 def test_copy_that_the_cluster_has_lost_has_not_caught_up(source, kv, follow):
     source.mset({"a": "1", "b": "2"})
     following = follow(url_of(source))

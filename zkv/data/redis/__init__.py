@@ -10,5 +10,5 @@ left_out  finds the keys that an import leaves out, which an export must not del
 plan      the commands of an export, compared with the keys that Redis has
 writer    carries out the plan
 
-cutover  the key that records that programs have moved from Redis to a namespace
+cutover  the keys that record that programs have moved from Redis to a namespace, or back
 """

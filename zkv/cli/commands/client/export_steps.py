@@ -20,7 +20,7 @@ from zkv.core.locations import GATEWAY_NAMESPACE
 from zkv.data.exporting import snapshot_records
 from zkv.data.importing.records import BadInput
 from zkv.data.loading.times import ClusterTime
-from zkv.data.redis.cutover import last_cutover
+from zkv.data.redis.cutover import WAY_BACK_MARK, last_cutover, last_way_back, record_way_back
 from zkv.data.redis.left_out import finding_left_out
 from zkv.data.redis.plan import NAMES_SHOWN, ExportPlan
 from zkv.data.redis.server import without_credentials
@@ -28,6 +28,7 @@ from zkv.data.redis.target import RedisTarget, open_target
 from zkv.data.redis.writer import Overwrite, RedisWriter
 from zkv.data.staging import temporary_database
 from zkv.data.tally import Loaded, LoadTally
+from zkv.errors import ZkvError
 from zkv.text.render import as_json, counted
 
 REDIS_TIMEOUT_S: Final = 30.0
@@ -63,13 +64,19 @@ class RedisExport:
             plan = ExportPlan(db, target)
             now_ms = self._read_snapshot(plan, prefix)
             plan.compare(prefix.encode())
+            if plan.existing or (plan.others and self._deletes_others):
+                self._refuse_to_undo_way_back(prefix)
             if self._deletes_others and plan.keys and plan.others:
                 self._prepare_deletions(plan, prefix)
             self._check(plan, target)
             if self._options["dry_run"]:
                 self._preview(plan)
                 return True
-            return self._write(plan, target, self._confirm(plan), now_ms)
+            is_complete = self._write(plan, target, self._confirm(plan), now_ms)
+            if is_complete:
+                self._record_way_back(prefix)
+            self._print_summary("exported", self._tally.loaded, is_complete=is_complete)
+            return is_complete
 
     def _read_snapshot(self, plan: ExportPlan, prefix: str) -> Callable[[], int]:
         """Add the cluster's keys to the plan, and return the clock to which their expiries refer."""
@@ -80,6 +87,17 @@ class RedisExport:
         with context.open() as kv, counter("{:,} keys checked") as show:
             plan.add(snapshot_records(kv, prefix, now, one_namespace=True), show)
         return clock.now_ms
+
+    def _refuse_to_undo_way_back(self, prefix: str) -> None:
+        """Any server is refused, because the same one can have several URLs."""
+        with self._context.open() as kv:
+            target = last_way_back(kv, prefix)
+        if target:
+            raise BadInput(
+                f"these keys have already gone back to {target}, so another export could undo what programs have "
+                f"written there: if they are still used in zkv, first run `zkv delete --tuple {WAY_BACK_MARK}` in this "
+                "namespace"
+            )
 
     def _prepare_deletions(self, plan: ExportPlan, prefix: str) -> None:
         """Make sure, as far as one can tell, that zkv lacks the other keys because they were deleted there."""
@@ -171,9 +189,15 @@ class RedisExport:
         if evicted:
             self._notes.append(f"Redis has evicted {counted(evicted, 'key')} meanwhile: raise its maxmemory")
         self._fields |= {"deleted": writer.deleted, "evicted": evicted}
-        is_complete = not (late or evicted)
-        self._print_summary("exported", tally.loaded, is_complete=is_complete)
-        return is_complete
+        return not (late or evicted)
+
+    def _record_way_back(self, prefix: str) -> None:
+        """The export has succeeded even if the cluster has just failed, is full, or lets this user only read."""
+        try:
+            with self._context.open() as kv:
+                record_way_back(kv, prefix, self._name)
+        except ZkvError as error:
+            self._notes.append(f"do not repeat this export, because zkv has not recorded it: {error}")
 
     def _report(self) -> Report:
         report = describe_tally(self._tally, "key", "exported", "repeat the command to export the rest")
