@@ -30,14 +30,14 @@ PART_SEEDS = {
     "disks": (1, 2, 4, 31, 38, 48, 1002, 270102265),
     "standbys": (*range(1, 7), 1011),
     "limiters": range(1, 6),
-    "transactions": (1, 2, 4, 10, 14, 23, 32, 41, 2612291099),
+    "transactions": (1, 2, 4, 10, 14, 23, 32, 41, 1007, 2612291099),
     "watched": (1, 2),
-    "groups": (1, 14, 19, 20, 1002, 1004),
-    "gateway": (*range(8, 14), 1002),
-    "recipes": range(8, 12),
-    "loads": (4, 9),
+    "groups": (1, 14, 19, 20, 1002, 1004, 1006, 1009),
+    "gateway": (*range(8, 14), 1001, 1002, 1004),
+    "recipes": (*range(8, 12), 1000),
+    "loads": (4, 9, 1002),
     "users": (120, 121, 128, 129),
-    "quotas": (2, 9, 14),
+    "quotas": (2, 9, 14, 1004),
 }
 """The seeds of each part cover its required counters. `--dumps --cover 5` finds such a set."""
 CACHED_SEEDS = (1, 8)

@@ -56,7 +56,6 @@ FAST_PATH_COUNTERS: Final = {
 """Kind of frame -> the counter of those that took the fast path."""
 FAST_CALL_COUNTERS: Final[dict[int | bytes, str]] = {
     operations.EVALUATE: "collection reads on the fast path",
-    operations.COLLECTION: "collection writes on the fast path",
     operations.PREPARE: "steps on the fast path",
     operations.COMMIT: "steps on the fast path",
 }
