@@ -3,6 +3,9 @@
 Three things prevent oscillation. The manager advises no change while the load is between its thresholds
 (`zkv.core.manager.admin.scaling_advice`). Advice is followed only after it has persisted for a hold time. Each change
 is followed by a cooldown, in which the cluster settles and its load figures become valid again.
+
+Invariant: no decision is made while an added node is still starting. The manager does not count that node yet, so a
+short cooldown would otherwise lead beyond the maximum.
 """
 
 from __future__ import annotations
@@ -95,13 +98,25 @@ class AutoscaleLoop:
         self._call_later = call_later
         self._announce = announce
         self._autoscaler = Autoscaler(bounds)
+        self._starting: str | None = None
+        """The node that was added last, until it has joined the cluster or exited."""
 
     def schedule_poll(self) -> None:
         """Poll the manager after one interval. Each reply schedules the next poll."""
         self._call_later(self._autoscaler.interval_s, self._poll)
 
     def _poll(self) -> None:
-        self._manager_link.request(lambda link: link.advise(), self._on_advice, lambda _: self.schedule_poll())
+        if self._starting is None:
+            self._manager_link.request(lambda link: link.advise(), self._on_advice, lambda _: self.schedule_poll())
+        else:
+            self._manager_link.request(lambda link: link.status(), self._on_status, lambda _: self.schedule_poll())
+
+    def _on_status(self, status: Mapping[str, Any]) -> None:
+        running = {row["boot"] for row in self._nodes.rows() if row["name"] == self._starting and row["up"]}
+        joined = {node["boot"] for node in status["nodes"]}
+        if running <= joined:
+            self._starting = None
+        self.schedule_poll()
 
     def _on_advice(self, reply: Mapping[str, Any]) -> None:
         change = self._autoscaler.decide(reply, time.monotonic())
@@ -117,6 +132,7 @@ class AutoscaleLoop:
             except LaunchError as error:
                 self._announce(f"autoscale cannot add a node: {error}", logging.WARNING)
                 return
+            self._starting = name
             self._announce(f"autoscale adds {name}: {change.reason} (at most {self._bounds.high} nodes)", logging.INFO)
         else:
             self._announce(

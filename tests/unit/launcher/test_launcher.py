@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -20,7 +21,7 @@ from tests.support.wording import check_wording, raises
 from zkv.core.placement.layout import parse
 from zkv.core.settings import ClusterSettings
 from zkv.errors import LaunchError, NoAnswer, NotRunning, SettingError
-from zkv.launcher.autoscale import Autoscaler, ScalingDecision
+from zkv.launcher.autoscale import AutoscaleLoop, Autoscaler, ScalingDecision
 from zkv.launcher.backoff import Backoff
 from zkv.launcher.control.channel import ControlReply, ControlServer, call
 from zkv.launcher.files.rundir import RunDir
@@ -211,6 +212,38 @@ def test_gap_in_advice_restarts_hold_time() -> None:
     assert driver.changes("add", 3, 4.0) == []
     driver.now_s += 60.0
     assert driver.changes("add", 3, 10.0)[0][0] == 8.0
+
+
+@pytest.mark.parametrize("has_exited", [False, True])
+def test_autoscale_waits_for_a_starting_node_so_that_it_keeps_its_maximum(has_exited):
+    joined = [{"boot": "a"}, {"boot": "b"}]
+    rows = []
+    timers = []
+
+    def add(count):
+        rows.append({"name": f"new{len(rows)}", "boot": str(len(rows)), "up": True})
+        return [rows[-1]["name"]]
+
+    def poll_often():
+        for _ in range(10):
+            timers.pop()()
+
+    link = SimpleNamespace(advise=lambda: advice("add", len(joined)), status=lambda: {"nodes": joined})
+    AutoscaleLoop(
+        Autoscale(2, 3, hold_s=0.0, cooldown_s=0.0),
+        SimpleNamespace(add=add, rows=lambda: rows),
+        SimpleNamespace(request=lambda ask, on_reply, on_error: on_reply(ask(link))),
+        call_later=lambda delay_s, call: timers.append(call),
+        announce=lambda text, level: None,
+    ).schedule_poll()
+    poll_often()
+    assert len(rows) == 1
+    if has_exited:
+        rows[0]["up"] = False
+    else:
+        joined.append(rows[0])
+    poll_often()
+    assert len(rows) == (2 if has_exited else 1)
 
 
 # --- the run directory --------------------------------------------------------------------------------------------
