@@ -32,6 +32,11 @@ os.environ[MARK] = "1"
 WAIT_S = 30.0
 """Timeout of any wait in a test. Only a failing test waits this long."""
 
+COMMAND_S = 4 * WAIT_S
+"""Timeout of a whole command, which can wait several times. A start that changes the number of shards runs three
+clusters in turn, and copies the data between them.
+"""
+
 STEADY = {"suspect_ms": 10_000, "dead_ms": 20_000}
 """Settings with which a stalled node is neither suspected nor declared down. A killed node is still detected at once,
 because the launcher reports its exit. A restarted manager needs up to these times to learn the cluster's time,
@@ -186,7 +191,7 @@ def run(name: str, *arguments: str, **extra: str) -> subprocess.CompletedProcess
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=WAIT_S,
+        timeout=COMMAND_S,
         check=False,
     )
     assert "Traceback" not in done.stderr
@@ -204,7 +209,7 @@ def answering(answer: str, name: str, *arguments: str, **extra: str) -> subproce
             stdin=terminal,
             stdout=subprocess.PIPE,
             text=True,
-            timeout=WAIT_S,
+            timeout=COMMAND_S,
             check=False,
         )
     finally:
