@@ -22,6 +22,7 @@ from zkv.data.following import tracking
 from zkv.data.following.scope import Scope
 from zkv.data.following.source import Origin, connected
 from zkv.data.following.target import Target
+from zkv.data.redis.cutover import record_way_back
 from zkv.data.redis.reader import WHOLE_ITEMS
 
 pytestmark = [pytest.mark.process, needs_redis]
@@ -347,10 +348,33 @@ def test_second_export_does_not_undo_the_writes_since_the_way_back(source, kv, f
     assert source.mget("user:1", "user:2", "user:3", "job:1") == [b"newer", None, b"new", b"in zkv"]
 
     run("client", "delete", "--tuple", "zkv:cutover")
-    follow(url_of(source), "--yes").finish()
-    run(*export)
+    follow(url_of(source), "--match", "job:*", "--yes").finish()
+    run(*export, "--prefix", "user:", status=2)
+    assert source.get("user:1") == b"newer"
     run("client", "delete", "--tuple", "zkv:way-back")
-    run(*export)
+    run(*export, "--prefix", "user:")
+    assert source.get("user:1") == b"in zkv"
+
+
+def test_second_export_does_not_bring_back_finished_jobs(source, follow, run):
+    source.rpush("jobs", "a", "b")
+    follow(url_of(source)).finish()
+    run("client", "export", url_of(source), "--yes")
+    assert source.lpop("jobs", 2) == [b"a", b"b"]
+    run("client", "export", url_of(source), status=2)
+    assert source.keys() == []
+
+
+def test_export_is_refused_if_another_has_finished_during_its_question(source, kv, follow, run, monkeypatch):
+    def finish_another_export(*_, **__):
+        record_way_back(kv, "", url_of(source))
+        source.set("a", "newer")
+
+    source.set("a", "1")
+    follow(url_of(source)).finish()
+    monkeypatch.setattr("zkv.cli.commands.client.export_steps.confirm_loss", finish_another_export)
+    run("client", "export", url_of(source), status=2)
+    assert source.get("a") == b"newer"
 
 
 def test_copy_that_the_cluster_has_lost_has_not_caught_up(source, kv, follow):

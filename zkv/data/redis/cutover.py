@@ -1,7 +1,8 @@
 """The keys that record that programs were told to move from Redis to a namespace, or back.
 
 Invariant: a move is recorded before its command reports that programs may follow. From then on the side that they have
-left is stale, so a later run must not make the other side equal to it again.
+left is stale, so a later run must not make the other side equal to it again. Only a user removes a record, because a
+later move in the other direction may cover other keys.
 
 They are tuple keys, which neither a gateway nor an export to Redis shows.
 """
@@ -30,7 +31,6 @@ class Cutover(NamedTuple):
 def record_cutover(kv: Client, cutover: Cutover) -> None:
     """Record a cutover to the client's namespace. Raises ZkvError."""
     kv.put((MARK,), cutover._asdict())
-    kv.mdelete([(WAY_BACK_MARK,)])
 
 
 def last_cutover(kv: Client) -> Cutover | None:

@@ -61,18 +61,19 @@ class RedisExport:
             open_target(self._url, self._timeout_s) as target,
             temporary_database() as db,
         ):
+            self._refuse_to_undo_way_back(prefix)
             plan = ExportPlan(db, target)
             now_ms = self._read_snapshot(plan, prefix)
             plan.compare(prefix.encode())
-            if plan.existing or (plan.others and self._deletes_others):
-                self._refuse_to_undo_way_back(prefix)
             if self._deletes_others and plan.keys and plan.others:
                 self._prepare_deletions(plan, prefix)
             self._check(plan, target)
             if self._options["dry_run"]:
                 self._preview(plan)
                 return True
-            is_complete = self._write(plan, target, self._confirm(plan), now_ms)
+            overwrite = self._confirm(plan)
+            self._refuse_to_undo_way_back(prefix)  # another export may have finished while this one was asking
+            is_complete = self._write(plan, target, overwrite, now_ms)
             if is_complete:
                 self._record_way_back(prefix)
             self._print_summary("exported", self._tally.loaded, is_complete=is_complete)
@@ -89,7 +90,7 @@ class RedisExport:
         return clock.now_ms
 
     def _refuse_to_undo_way_back(self, prefix: str) -> None:
-        """Any server is refused, because the same one can have several URLs."""
+        """Any server is refused: one can have several URLs, and workers may have emptied it."""
         with self._context.open() as kv:
             target = last_way_back(kv, prefix)
         if target:
