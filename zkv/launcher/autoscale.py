@@ -99,7 +99,7 @@ class AutoscaleLoop:
         self._announce = announce
         self._autoscaler = Autoscaler(bounds)
         self._starting: str | None = None
-        """The node that was added last, until it has joined the cluster or exited."""
+        """The node that was added last, until it has joined the cluster or exited for good."""
 
     def schedule_poll(self) -> None:
         """Poll the manager after one interval. Each reply schedules the next poll."""
@@ -112,9 +112,9 @@ class AutoscaleLoop:
             self._manager_link.request(lambda link: link.status(), self._on_status, lambda _: self.schedule_poll())
 
     def _on_status(self, status: Mapping[str, Any]) -> None:
-        running = {row["boot"] for row in self._nodes.rows() if row["name"] == self._starting and row["up"]}
         joined = {node["boot"] for node in status["nodes"]}
-        if running <= joined:
+        unjoined = (row for row in self._nodes.rows() if row["name"] == self._starting and row["boot"] not in joined)
+        if not any(row["state"] in ("up", "respawning") for row in unjoined):
             self._starting = None
         self.schedule_poll()
 

@@ -214,14 +214,14 @@ def test_gap_in_advice_restarts_hold_time() -> None:
     assert driver.changes("add", 3, 10.0)[0][0] == 8.0
 
 
-@pytest.mark.parametrize("has_exited", [False, True])
-def test_autoscale_waits_for_a_starting_node_so_that_it_keeps_its_maximum(has_exited):
+@pytest.mark.parametrize(("state", "added"), [("up", 1), ("respawning", 1), ("dead", 2)])
+def test_autoscale_waits_for_a_starting_node_so_that_it_keeps_its_maximum(state, added):
     joined = [{"boot": "a"}, {"boot": "b"}]
     rows = []
     timers = []
 
     def add(count):
-        rows.append({"name": f"new{len(rows)}", "boot": str(len(rows)), "up": True})
+        rows.append({"name": f"new{len(rows)}", "boot": str(len(rows)), "state": "up"})
         return [rows[-1]["name"]]
 
     def poll_often():
@@ -238,12 +238,11 @@ def test_autoscale_waits_for_a_starting_node_so_that_it_keeps_its_maximum(has_ex
     ).schedule_poll()
     poll_often()
     assert len(rows) == 1
-    if has_exited:
-        rows[0]["up"] = False
-    else:
+    rows[0]["state"] = state
+    if state == "up":
         joined.append(rows[0])
     poll_often()
-    assert len(rows) == (2 if has_exited else 1)
+    assert len(rows) == added
 
 
 # --- the run directory --------------------------------------------------------------------------------------------
