@@ -31,10 +31,10 @@ def describe_copy(copy: Mapping[str, Any]) -> str:
 
 def stale_copy_lines(copies: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return the lines of a status that name the newest copies of the lost shards."""
-    lines = [
-        f"the newest copy of {counted(len(copy['shards']), 'lost shard')} is {describe_copy(copy)}"
-        for copy in copies[:_COPIES_SHOWN]
-    ]
+    lines = []
+    for copy in copies[:_COPIES_SHOWN]:
+        subject = "the newest whole copy" if copy["later_writes_on"] else "the newest copy"
+        lines.append(f"{subject} of {counted(len(copy['shards']), 'lost shard')} is {describe_copy(copy)}")
     if len(copies) > _COPIES_SHOWN:
         lines.append("`zkv status --json` lists the copies of further lost shards")
     return lines

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import nullcontext
-from typing import Final
+from typing import Any, Final
 
 import click
 
@@ -88,6 +88,8 @@ def adopt_shards(
     manager = resolve_manager(manager)
     with open_admin_link(manager, timeout) as link:
         copies = link.adopt(None if all_lost else _parse_shards(shards), node, dry_run=True)
+        if node is None:
+            _refuse_to_guess(copies)
         numbers = sorted(number for copy in copies for number in copy["shards"])
         if not json_:
             echo("These shards will continue from older copies, and any later writes will be lost permanently:")
@@ -100,6 +102,18 @@ def adopt_shards(
             link.adopt(numbers, node, confirmed=copies)
     text = f"{counted(len(numbers), 'shard')} adopted: {spans(numbers)}"
     print_result(as_json({"adopted": numbers, "copies": copies}) if json_ else text)
+
+
+def _refuse_to_guess(copies: list[dict[str, Any]]) -> None:
+    """Raise UsageError if one copy of a shard is whole and another has later writes, since either may lack more."""
+    from zkv.text.cluster import spans
+
+    for copy in copies:
+        if copy["later_writes_on"]:
+            raise UsageError(
+                f"choose the copy of shards {spans(copy['shards'])} with --node: "
+                f"the newest whole one is {describe_copy(copy)}"
+            )
 
 
 @click.command(
