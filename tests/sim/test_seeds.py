@@ -121,6 +121,10 @@ def test_watch_continues_from_its_pin_while_its_new_primary_is_backfilled_with_a
     assert not run_seed(179912465461, parts=["transactions", "watched", "recipes", "cached"]).failure
 
 
+def test_watch_without_broadcasts_fails_over_if_its_primary_dies_in_the_middle_of_a_reply() -> None:
+    assert not run_seed(179951347826).failure
+
+
 def test_sole_replica_is_fenced_by_a_learner_after_its_full_disk_has_undone_a_commit() -> None:
     assert not run_seed(179913164745, parts=["disks", "transactions"]).failure
 

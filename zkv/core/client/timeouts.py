@@ -172,6 +172,7 @@ class Timeouts:
                     # A retry would take just as long, so extend the timeout instead.
                     elapsed_ms = now_ms - attempt.sent_ms
                     attempt.timeout_ms = elapsed_ms + max(ATTEMPT_MS + link.round_trip.bound_ms, elapsed_ms / 2)
+                self.liveness.pull_map()  # the node may have died in the middle of the transfer
             elif late:
                 self.abandon_attempts(boot, late)
 

@@ -491,6 +491,18 @@ def test_transfer_that_makes_progress_is_not_retried() -> None:
     assert harness.core.counts["requests"] == 2
 
 
+def test_client_asks_for_the_map_if_a_node_falls_silent_in_the_middle_of_a_reply() -> None:
+    harness = ClientHarness()
+    harness.call(operations.GET, [S], None, 60_000)
+    body = [harness.request().number, 1, 0, None, wire.pack_u64([9]), [bytes(2**22)]]
+    fragments = Fragments().outgoing([(b"c", wire.encode(wire.REPLY, CLUSTER, A, 0, 1, body))], harness.now_ms)
+    harness.step(A, fragments[0][1])
+    harness.sent.clear()
+    harness.wait(2 * ATTEMPT_MS)
+    assert (MANAGER, wire.MAP_PULL) in [(to, frame[wire.KIND_OFFSET]) for to, frame in harness.sent]
+    assert harness.requests() == []
+
+
 # --- malformed input --------------------------------------------------------------------------------------------------
 
 
