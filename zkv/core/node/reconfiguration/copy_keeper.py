@@ -30,7 +30,7 @@ from zkv.core.protocol.messages import CopyReport
 from zkv.core.shardmap import UP, Shard, ShardMap
 
 REVIEW_MS: Final = 1000.0
-"""Interval at which stale copies are reviewed, and those of lost shards are reported again."""
+"""Interval at which stale copies are reviewed, and all copies of lost shards are reported again."""
 REPLACED_MS: Final = 10_000.0
 """How long a shard must have had all its replicas, in addition to twice `dead_ms`, before its stale copy goes."""
 UNWANTED_MS: Final = 600_000.0
@@ -182,8 +182,8 @@ class CopyKeeper:
         if state.now_ms >= self._review_ms:
             self._review_ms = state.now_ms + REVIEW_MS
             self._discard_replaced()
-            withdrawn = self._offered - self.wal.recovered.shards.keys()
-            if self.may_have_last_copy or self._is_any_lost(withdrawn.union(stale.sealed)):
+            # The manager does not confirm that it has a claim or a report, and a JOIN may be lost.
+            if self.may_have_last_copy or self._is_any_lost(self._offered.union(stale.sealed)):
                 self.manager_link.report_copies()
         if not stale.copies:
             return inf
