@@ -28,6 +28,7 @@ from experiments.shared.progress import announced
 from experiments.shared.verdict import conclude
 from tests.support.shop import NAMESPACE, run_trial
 from zkv import LocalCluster
+from zkv.client.options import DEFAULT_TIMEOUT_S
 
 
 @click.command(help=__doc__)
@@ -40,7 +41,7 @@ def main(customers: int, requests: int, namespace: str) -> None:
         TemporaryDirectory(prefix="zkv-shop-") as directory,
         LocalCluster(3, shards=1024, data_dir=directory) as cluster,
     ):
-        trial, wrong = run_trial(cluster, customers, requests, namespace)
+        trial, wrong = run_trial(cluster, customers, requests, DEFAULT_TIMEOUT_S, namespace)
     missed = []
     for step, group in groupby(trial.requests, key=lambda request: request.step):
         of_step = list(group)

@@ -13,6 +13,12 @@ from zkv import LocalCluster
 
 pytestmark = [pytest.mark.process, pytest.mark.every_commit]
 
+TIMEOUT_S = 0.75 * NO_FAILOVER["dead_ms"] / 1000
+"""The timeout of the shop's calls. On a starved machine, an order can wait for the queue's key for several seconds.
+A call still fails if the cluster notices a stop or a kill only by the node's silence. `experiments/failures/shop.py`
+measures the requests, with the default timeout.
+"""
+
 
 def test_each_excerpt_in_the_readme_is_part_of_the_shop():
     sources = "".join(path.read_text() for path in SHOP.rglob("*.py"))
@@ -27,10 +33,10 @@ def test_shop_passes_its_own_tests():
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_no_request_fails_and_each_order_has_one_invoice_through_a_rolling_restart_and_a_kill(tmp_path):
+def test_no_request_fails_and_each_order_has_one_invoice_through_a_rolling_restart_and_a_kill(tmp_path, capsys):
     with LocalCluster(nodes=3, shards=16, data_dir=tmp_path / "data", **NO_FAILOVER) as cluster:
-        trial, wrong = run_trial(cluster, customers=4, requests_per_step=100)
-    assert not trial.failures()
+        trial, wrong = run_trial(cluster, customers=4, requests_per_step=100, timeout_s=TIMEOUT_S)
+    assert not trial.failures(), capsys.readouterr().err
     assert not wrong
 
 
@@ -38,7 +44,7 @@ def test_no_request_fails_and_each_order_has_one_invoice_through_a_rolling_resta
 def test_browser_places_an_order_and_sees_its_own_and_other_sales_live():
     with (
         LocalCluster(nodes=1, shards=16, **STEADY) as cluster,
-        running_shop(cluster) as url,
+        running_shop(cluster, TIMEOUT_S) as url,
         browser.opening(url) as (page, errors),
     ):
         other_page = page.context.browser.new_page()

@@ -163,9 +163,13 @@ class Children(Closing):
         self._processes.clear()
         self._temporary.cleanup()
 
+    def output(self, name: str) -> str:
+        """Return what a program has written to its standard output and error."""
+        return self._log(name).read_text(errors="replace")
+
     def _failed(self, name: str) -> RuntimeError:
         """Return the exception for a program that did not start, with the last lines of its output."""
-        last = self._log(name).read_text(errors="replace").splitlines()[-5:]
+        last = self.output(name).splitlines()[-5:]
         return RuntimeError(f"{name} did not become ready; its last words: {' / '.join(last) or 'none'}")
 
     def _log(self, name: str) -> Path:

@@ -33,18 +33,25 @@ PAGES: Final = ("/orders", "/best-sellers", "/prices", "/health")
 
 
 @contextmanager
-def running_shop(cluster: LocalCluster, namespace: str = NAMESPACE) -> Iterator[str]:
-    """Start two uvicorn workers and two workers for the invoices, and yield the shop's URL."""
-    address = cluster.manager.replace("tcp://", "zkv://") + f"/{namespace}"
+def running_shop(cluster: LocalCluster, timeout_s: float, namespace: str = NAMESPACE) -> Iterator[str]:
+    """Start two uvicorn workers and two workers for the invoices, and yield the shop's URL.
+
+    `timeout_s` is the timeout of their calls. The warnings of the web servers are copied to standard error at the end.
+    """
+    address = cluster.manager.replace("tcp://", "zkv://") + f"/{namespace}?timeout_s={timeout_s}"
     python = ["env", f"--chdir={SHOP}", f"ZKV_MANAGER={address}", sys.executable, "-m"]
     (port,) = free_ports(1)
     server = ["uvicorn", "shop.web:app", f"--port={port}", "--workers=2", "--timeout-graceful-shutdown=1"]
+    server += ["--log-level=warning"]
     worker = ["zkv", "worker", "shop.jobs:invoice", "--queue=invoices", "--concurrency=10"]
     with Children() as children:
         children.start("worker1", [*python, *worker])
         children.start("worker2", [*python, *worker])
         children.start_listening("uvicorn", [*python, *server], port)
-        yield f"http://127.0.0.1:{port}"
+        try:
+            yield f"http://127.0.0.1:{port}"
+        finally:
+            sys.stderr.write(children.output("uvicorn"))
 
 
 class Request(NamedTuple):
@@ -108,11 +115,11 @@ class Trial:
 
 
 def run_trial(
-    cluster: LocalCluster, customers: int, requests_per_step: int, namespace: str = NAMESPACE
+    cluster: LocalCluster, customers: int, requests_per_step: int, timeout_s: float, namespace: str = NAMESPACE
 ) -> tuple[Trial, list[str]]:
     """Restart each process in turn, and then kill the primary of the queue. Return what was wrong with the orders."""
     with (
-        running_shop(cluster, namespace) as url,
+        running_shop(cluster, timeout_s, namespace) as url,
         cluster.client(namespace=namespace, timeout_s=LIMIT_S) as kv,
         AdminLink(cluster.manager, timeout_s=30) as link,
         ThreadPoolExecutor(customers) as pool,

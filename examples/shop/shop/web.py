@@ -1,5 +1,6 @@
 """The shop's routes. Run them with `uvicorn shop.web:app`, in any number of processes."""
 
+import logging
 from collections.abc import AsyncIterable, AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -32,6 +33,7 @@ app.add_middleware(SessionMiddleware, kv=kv)
 @app.exception_handler(TimedOut)
 @app.exception_handler(Unavailable)
 async def handle_outage(request: Request, error: Exception) -> JSONResponse:
+    logging.warning("a request has failed: %s", error)
     return JSONResponse({"detail": "Please try again."}, 503, {"Retry-After": "1"})
 
 
