@@ -3,13 +3,14 @@
 import asyncio
 from contextlib import suppress
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
 from tests.checkers.linearizability import LOADED
 from tests.checkers.violations import Violation
 from tests.simulator.checks import liveness
-from tests.simulator.checks.lease_safety import LeaseChecker
+from tests.simulator.checks.lease_safety import Activation, LeaseChecker
 from tests.simulator.checks.map_changes import LossForgotten
 from tests.simulator.checks.write_ledger import WriteLedger
 from tests.simulator.cluster import SimCluster
@@ -31,6 +32,7 @@ from zkv.core.disk_room import FAILED
 from zkv.core.manager.membership import roster
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.node.replication.backfill import Backfills
+from zkv.core.protocol.messages import Grant, encode
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DOWN, Shard, shard_of
 from zkv.errors import TimedOut
@@ -123,6 +125,25 @@ def test_abandoned_timeline_does_not_postpone_the_end_of_an_epoch():
     for epoch, version in [(1, 10), (1001, 900), (2, 20), (3, 21)]:
         checker.record_epoch(0, Shard(epoch, version, (1,)))
     assert checker._ending_version(0, 2) == 21
+
+
+@pytest.mark.parametrize(("last_version", "lease_end_ms"), [(19, 250), (20, 200)])
+def test_lease_before_a_learner_joined_counts_only_the_grants_of_its_epoch(last_version, lease_end_ms):
+    backup, learner = 2, 3
+    primary = SimpleNamespace(boot=1, died_ms=float("inf"))
+    group = SimpleNamespace(members=(backup,))
+    entry = Shard(1, 10, (primary.boot, backup))
+    checker = LeaseChecker({}, 200, 1.0)
+    checker.record_epoch(0, entry)
+    activation = checker._activations[0] = Activation(primary, entry, group)
+    checker.record_epoch(0, Shard(2, 20, (backup,)))
+    for version, now_ms in [(10, 0), (last_version, 50)]:
+        checker.record_grant(backup, primary.boot, encode(Grant(1, 0), 1, backup, primary.boot, version), now_ms)
+
+    group.members = (backup, learner)
+    checker.record_new_learners(primary, 60)
+
+    assert checker._former_lease_end_ms(activation, 20) == lease_end_ms
 
 
 @pytest.fixture

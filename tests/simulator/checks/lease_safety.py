@@ -81,9 +81,13 @@ class LeaseChecker:
         start = max(version for version in self._durations if version <= first)
         return max(ms for version, ms in self._durations.items() if version == start or first < version < below)
 
+    def _later_versions(self, shard: int, epoch: int) -> list[int]:
+        """Return the map versions that have started later epochs of a shard."""
+        return [version for later, version in self._changes[shard] if later > epoch]
+
     def _ending_version(self, shard: int, epoch: int) -> int:
         """Return the map version that ended an epoch. A node with that map grants no more for the epoch (SAFETY 12)."""
-        versions = [version for later, version in self._changes[shard] if later > epoch]
+        versions = self._later_versions(shard, epoch)
         if versions:
             return min(versions)  # an abandoned timeline may have come first, with higher epochs and versions
         raise Violation("invalid-map", f"a node uses an epoch of shard {shard} after {epoch}, and none is durable")
@@ -184,9 +188,11 @@ class LeaseChecker:
 
     def record_new_learners(self, process: NodeProcess, now_ms: float) -> None:
         """Record the learners that have joined a node's replication groups in its last step."""
-        for activation in self._activations.values():
+        for shard, activation in self._activations.items():
             if activation.primary is process and activation.group.members != activation.members:
-                until_ms = self._lease_end_ms(process.boot, activation.members, activation.entry.changed, 1 << 64)
+                # The epoch may have ended, and a grant under a map that says so does not cover it (SAFETY 12).
+                ended = min(self._later_versions(shard, activation.entry.epoch), default=1 << 64)
+                until_ms = self._lease_end_ms(process.boot, activation.members, activation.entry.changed, ended)
                 activation.earlier_lease_ms = max(
                     activation.earlier_lease_ms, until_ms if activation.members else now_ms
                 )
