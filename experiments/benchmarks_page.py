@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import sys
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from statistics import median
 from string import Template
@@ -219,14 +219,14 @@ def is_faster(side: str, other: str, per_s: dict[str, list[float]]) -> bool:
     return median(per_s[side]) > median(per_s[other])
 
 
-def where_faster(peer: str, is_slow: bool) -> str:
-    """Return a sentence that names each case in which a peer is faster than the default cluster."""
+def where_faster(peer: str, is_slow: bool, calls: dict[str, str], shown_kinds: Collection[str]) -> str:
+    """Return a sentence that names each of these cases in which a peer is faster than the default cluster."""
     per_s = peer_rates(is_slow)
     cases: defaultdict[str, list[str]] = defaultdict(list)
-    for call, name in COMPARED.items():
-        measured = [kind for kind in KINDS if peer in per_s[call, kind]]
+    for call, name in calls.items():
+        measured = [kind for kind in shown_kinds if peer in per_s[call, kind]]
         if kinds := [KINDS[kind] for kind in measured if is_faster(peer, DEFAULT_CLUSTER, per_s[call, kind])]:
-            cases["any number of callers" if len(kinds) == len(KINDS) else joined(kinds)].append(name)
+            cases["any number of callers" if len(kinds) == len(shown_kinds) else joined(kinds)].append(name)
     if not cases:
         return f"{peer} is faster in none of these cases."
     parts = [f"at {joined(names)} with {callers}" for callers, names in cases.items()]
@@ -235,7 +235,7 @@ def where_faster(peer: str, is_slow: bool) -> str:
 
 def comparison(is_slow: bool) -> str:
     """Return the rates on one of the disks, and the cases in which a peer is faster."""
-    verdict = " ".join(where_faster(peer, is_slow) for peer in PEERS)
+    verdict = " ".join(where_faster(peer, is_slow, COMPARED, KINDS) for peer in PEERS)
     return f"{peer_table(is_slow)}\n\n{paragraph(verdict)}"
 
 
@@ -692,21 +692,9 @@ def page() -> str:
     return Template(TEMPLATE.read_text(encoding="utf-8")).substitute({part.__name__: part() for part in parts})
 
 
-def check_headline(per_s: dict[tuple[str, str], dict[str, list[float]]]) -> None:
-    """Exit if the rates contradict what the headline says about the faster store."""
-    for call in HEADLINE_CALLS:
-        for kind in HEADLINE_CALLERS:
-            rates = per_s[call, kind]
-            is_redis_said_to_win = kind == "one" or call == "transfer"
-            is_wrong_about_redis = is_faster("Redis", DEFAULT_CLUSTER, rates) != is_redis_said_to_win
-            if is_wrong_about_redis or is_faster("etcd", DEFAULT_CLUSTER, rates):
-                sys.exit(f"the rates of {call} with {KINDS[kind]} contradict the README: correct headline()")
-
-
 def headline() -> str:
     """Return the README's headline figures. Each part links to the section that has its figures."""
     per_s = peer_rates(is_slow=False)
-    check_headline(per_s)
     caption = (
         "In this [comparison](docs/benchmarks.md#beside-etcd-and-redis), zkv's default cluster, etcd and Redis each "
         "keep three copies on one small machine, and sync every write to disk. Only zkv encrypts. The figures are "
@@ -717,10 +705,9 @@ def headline() -> str:
         for kind, callers in HEADLINE_CALLERS.items()
         for call, name in HEADLINE_CALLS.items()
     ]
-    verdict = (
-        "In these calls, zkv is about as fast as etcd, or faster. Redis, which can lose a write in a failover, is "
-        "faster than zkv for a single caller and at transactions."
-    )
+    calls = HEADLINE_CALLS | {"transfer": "the transaction"}
+    losses = " ".join(where_faster(peer, is_slow=False, calls=calls, shown_kinds=HEADLINE_CALLERS) for peer in PEERS)
+    verdict = f"{losses} In the other cases, zkv is faster. Of the three, only Redis can lose a write in a failover."
     crash, stop = (number(lines_of("failover", part="trials", fault=fault)[-1]["p50_ms"]) for fault in list(FAULTS)[:2])
     pause = (
         f"A [failover](docs/benchmarks.md#failover) typically pauses the writes to a node's keys for {crash} ms if the "

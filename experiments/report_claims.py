@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from itertools import pairwise
-from statistics import median
 from typing import Any, Final, NamedTuple
 
 from experiments.benchmarks_page import DEFAULT_CLUSTER, is_faster
@@ -204,14 +203,6 @@ def _width_trades_risk_for_amount(records: Records) -> bool:
     by_width = {row["width"]: row for row in records[-1]["rows"]}
     rows = [by_width[width] for width in sorted(by_width)]
     return _is_rising(row["fatal_pairs"] for row in rows) and _is_rising(row["lost_part"] for row in reversed(rows))
-
-
-@claim("striping", "the largest width does not recover faster than the smallest")
-def _width_does_not_speed_up_recovery(records: Records) -> bool:
-    rows = records[-1]["rows"]
-    widths = sorted({row["width"] for row in rows})
-    healed_s = [median(row["healed_s"] for row in rows if row["width"] == width) for width in widths]
-    return bool(healed_s[-1] >= healed_s[0])
 
 
 @claim("respawn", "Most of the recovery follows the second crash")

@@ -60,14 +60,20 @@ def test_page_leads_with_the_rates_of_the_cluster_that_has_a_secret(monkeypatch)
 
 
 @pytest.mark.parametrize(
-    ("case", "peer", "rate"),
-    [(("put", "one"), "etcd", 10**9), (("put", "one"), "Redis", 1), (("get", "tasks"), "Redis", 10**9)],
+    ("cases", "verdict"),
+    [
+        ([], "etcd is faster in none of these cases."),
+        ([("put", "threads"), ("job", "one")], "etcd is faster in none of these cases."),
+        ([("put", "one")], "etcd is faster at `put` with 1 thread."),
+        ([("transfer", "one"), ("transfer", "tasks")], "etcd is faster at the transaction with any number of callers."),
+    ],
 )
-def test_rate_that_contradicts_the_headline_is_refused(case, peer, rate) -> None:
-    per_s = benchmarks_page.peer_rates(is_slow=False)
-    per_s[case][peer] = [rate]
-    with pytest.raises(SystemExit, match=case[0]):
-        benchmarks_page.check_headline(per_s)
+def test_headline_names_each_of_its_rows_in_which_a_peer_is_faster(cases, verdict, monkeypatch) -> None:
+    per_s = defaultdict(lambda: {"secret": [700], "etcd": [600], "Redis": [600]})
+    for case in cases:
+        per_s[case]["etcd"] = [800]
+    monkeypatch.setattr(benchmarks_page, "peer_rates", lambda is_slow: per_s)
+    assert f"{verdict} Redis is faster in none of these cases." in " ".join(benchmarks_page.headline().split())
 
 
 def test_only_the_section_on_failover_has_the_pause_after_a_kill() -> None:
