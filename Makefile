@@ -114,7 +114,7 @@ release: $(VENV)/.docs ### Run all tests, also with the lowest versions; then bu
 	@$(MAKE) --no-print-directory test-lowest
 	@$(PY) .ci/release.py $(PYTHONS)
 
-bench: $(STAMP) ## Measure on an idle machine; write results/, docs/benchmarks.md and the report (40 to 75 minutes; ONLY=calls)
+bench: $(STAMP) ## Measure on an idle machine; write results/, docs/benchmarks.md and the report (45 to 90 minutes; ONLY=calls)
 	@$(INSTALL) --editable '.[experiments]'
 	@$(PY) experiments/bench.py $(ONLY)
 

@@ -1,6 +1,6 @@
 """Run the experiments, and then write the benchmarks page, the README's headline figures, the figures and the report.
 
-This is `make bench`. It takes 40 to 75 minutes on two cores, and the machine must be otherwise idle. With NAMES,
+This is `make bench`. It takes 45 to 90 minutes on two cores, and the machine must be otherwise idle. With NAMES,
 only those experiments run. A failure does not stop the others; the summary at the end lists it, and the exit status
 is 1. The summary also lists the regression limits that were missed, which do not affect the exit status. An experiment
 that records nothing keeps its previous results.
