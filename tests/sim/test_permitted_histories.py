@@ -127,10 +127,21 @@ def test_abandoned_timeline_does_not_postpone_the_end_of_an_epoch():
     assert checker._ending_version(0, 2) == 21
 
 
-@pytest.mark.parametrize(("last_version", "lease_end_ms"), [(19, 250), (20, 200)])
-def test_lease_before_a_learner_joined_counts_only_the_grants_of_its_epoch(last_version, lease_end_ms):
+@pytest.mark.parametrize(
+    ("installed_version", "installed_epoch", "last_version", "lease_end_ms"),
+    [
+        pytest.param(19, 1, 19, 250, id="before the end"),
+        pytest.param(19, 1, 20, 200, id="only the backup knows the end"),
+        pytest.param(20, 2, 20, 200, id="both know the end"),
+        pytest.param(900, 1, 900, 250, id="the end was abandoned"),
+    ],
+)
+def test_lease_before_a_learner_joined_counts_only_the_grants_of_its_epoch(
+    installed_version, installed_epoch, last_version, lease_end_ms
+):
     backup, learner = 2, 3
-    primary = SimpleNamespace(boot=1, died_ms=float("inf"))
+    installed = SimpleNamespace(version=installed_version, shards=[SimpleNamespace(epoch=installed_epoch)])
+    primary = SimpleNamespace(boot=1, died_ms=float("inf"), core=SimpleNamespace(map=installed))
     group = SimpleNamespace(members=(backup,))
     entry = Shard(1, 10, (primary.boot, backup))
     checker = LeaseChecker({}, 200, 1.0)

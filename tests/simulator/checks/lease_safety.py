@@ -191,7 +191,12 @@ class LeaseChecker:
         for shard, activation in self._activations.items():
             if activation.primary is process and activation.group.members != activation.members:
                 # The epoch may have ended, and a grant under a map that says so does not cover it (SAFETY 12).
-                ended = min(self._later_versions(shard, activation.entry.epoch), default=1 << 64)
+                versions = self._later_versions(shard, activation.entry.epoch)
+                installed = process.core.map
+                if installed.shards[shard].epoch == activation.entry.epoch:
+                    # A map that ended the epoch before this one belongs to an abandoned timeline.
+                    versions = [version for version in versions if version > installed.version]
+                ended = min(versions, default=1 << 64)
                 until_ms = self._lease_end_ms(process.boot, activation.members, activation.entry.changed, ended)
                 activation.earlier_lease_ms = max(
                     activation.earlier_lease_ms, until_ms if activation.members else now_ms
