@@ -338,7 +338,7 @@ def _submit_all_steps(cluster: FuzzedCluster, client: ClientProcess) -> None:
 def _submit_collection_calls(cluster: FuzzedCluster, client: ClientProcess) -> None:
     """Submit some calls on each kind of collection, waits of each kind, and a list of the queues."""
     now_ms = client.now_ms()
-    calls = [Call(operations.AWAIT, ["deque"], None, now_ms, now_ms + 5000.0)]
+    calls = []
     for verb_call in (
         ["hash.update", [[b"a", 1], [b"b", "x"]]],
         ["hash.incr", b"a", 1],
@@ -347,7 +347,7 @@ def _submit_collection_calls(cluster: FuzzedCluster, client: ClientProcess) -> N
         ["sorted.update", [[b"a", 1], [b"b", 2.5]]],
         ["sorted.remove_page", b"", END, 1, None, False],
         ["queue.put", [[b"id", 1, 0, 0, 0, False]]],
-        ["queue.take", 1, 100, 3],
+        ["queue.take_with_causes", 1, 100, 3],
         ["queue.jobs_with_causes", 2, b"T", 5],
     ):
         key, value = verb_call[0].partition(".")[0], wire.pack(verb_call)
@@ -356,7 +356,7 @@ def _submit_collection_calls(cluster: FuzzedCluster, client: ClientProcess) -> N
         for op, sent in ((operations.COLLECTION, value), (operations.EVALUATE, evaluated), (operations.DRAFT, drafted)):
             calls.append(Call(op, [key], [sent], now_ms, now_ms + 5000.0))
     waits = [
-        (operations.AWAIT, ["sorted", "hash"], [None, (0, wire.pack(["hash.length"]))], None),
+        (operations.AWAIT, ["deque", "sorted", "hash"], [None, None, (0, wire.pack(["hash.length"]))], None),
         (operations.WATCH, ["deque"] * 3, None, [0] * 3),
     ]
     for op, keys, values, tokens in waits:

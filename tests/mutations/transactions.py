@@ -41,7 +41,7 @@ from zkv.core.node.transactions.decisions import Decisions
 from zkv.core.node.transactions.resolve_routes import ResolveRoutes
 from zkv.core.node.transactions.resolver import Resolver
 from zkv.core.node.transactions.step_executor import StepExecutor
-from zkv.core.node.transactions.step_writer import RESOLVER, StepWriter, Writer
+from zkv.core.node.transactions.step_writer import StepWriter, Writer
 from zkv.core.protocol.messages import APPLY, WritesPart
 from zkv.core.protocol.steps import COMMITTED, Op, StepResult, TransactionStep
 from zkv.errors import ZkvError
@@ -490,7 +490,7 @@ def rule_46_abort_discards_prepared_intent(patch: Patch) -> None:
 @transaction_mutation
 def rule_46_open_record_finished(patch: Patch) -> None:
     """FINISH applies a record that is not committed."""
-    patch.set(decisions, "may_finish_record", lambda record: True)
+    patch.set(decisions, "may_finish", lambda own, shard: True)
 
 
 @transaction_mutation
@@ -500,7 +500,7 @@ def rule_46_home_deletes_record_early(patch: Patch) -> None:
 
     def resolve_record(self: Resolver, shard: int, key: bytes, record: OpenTransaction, relays: Any) -> None:
         if record.intent.state == COMMITTED:
-            self.decisions.finish(RESOLVER, shard, key)
+            self.decisions.delete_records(shard, [key])
         else:
             former(self, shard, key, record, relays)
 
@@ -516,7 +516,7 @@ def rule_42_unknown_version_is_zero(patch: Patch) -> None:
 
 @transaction_mutation
 def rule_46_client_deletes_record_early(patch: Patch) -> None:
-    """The client deletes the record although a participant has not finished."""
+    """A client's FINISH deletes the record although a participant has not finished."""
     former = TransactionAttempt._finish
 
     def finish(self: TransactionAttempt, others: Mapping[int, Share], needs_versions: bool) -> _Sending:
@@ -526,6 +526,7 @@ def rule_46_client_deletes_record_early(patch: Patch) -> None:
         return finished
 
     patch.set(TransactionAttempt, "_finish", finish)
+    patch.set(decisions, "may_finish", lambda own, shard: True)
 
 
 @transaction_mutation

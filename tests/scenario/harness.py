@@ -127,7 +127,7 @@ class Bench:
 
     def _welcome(self, sent_ms: float | None = None) -> bytes:
         cluster_ms = 0 if self.timeless else self.cluster_ms
-        settings = self.settings.to_wire() | cluster_version.as_settings(cluster_version.CURRENT)
+        settings = self.settings.to_wire() | {cluster_version.SETTING: cluster_version.CURRENT}
         settings[cluster_version.MANAGER_RELEASE] = __version__
         body = [settings, "tcp://m:1", "tcp://m:2", self.manager_boot, cluster_ms]
         if sent_ms is not None:

@@ -127,7 +127,7 @@ def test_ordered_reads_of_a_transaction_see_its_writes(script):
 
 def test_job_is_dead_after_its_last_used_attempt(script):
     script.put_job(b"job")
-    script.plain(QUEUE, "release", [(*script.take()[0], 0)], True)
+    script.plain(QUEUE, "release", script.take(), 0, True)
     for _ in range(2):
         script.take(hide_ms=0, max_tries=2)
     counts = script.plain(QUEUE, "counts")

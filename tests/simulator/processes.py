@@ -53,8 +53,9 @@ MAX_SILENT_STEPS: Final = 3000
 
 
 def op_counter(op: int) -> str:
-    """Return the name of the counter of clients' requests for this operation."""
-    return f"{operations.TABLE[op].name} operations requested"
+    """Return the name of the counter of clients' calls of this operation."""
+    name = "await" if op == operations.AWAIT else operations.TABLE[op].name
+    return f"{name} operations requested"
 
 
 class Environment(Protocol):

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 import zmq
 
 from tests.support import direct
-from zkv import Client
+from zkv import Client, __version__
 from zkv.core import operations
 from zkv.core.protocol import messages, wire
 from zkv.core.settings import is_loopback, split_endpoint
@@ -262,9 +262,10 @@ def flood(target: Target) -> None:
 
 def greeting_flood(target: Target) -> None:
     """Flood the manager with HELLOs that each request the whole map, with a client's CURVE key."""
+    hello = messages.ClientHello(__version__)
     pour(
         [dial(target.manager, target.keys())],
-        (messages.encode(messages.Hello(0), 0, request_id, 0, 0) for request_id in count(SENDER_ID)),
+        (messages.encode(hello, 0, request_id, 0, 0) for request_id in count(SENDER_ID)),
     )
 
 

@@ -50,7 +50,7 @@ def fill(kv):
         [b"x", "dead", 0, 0, 5, True],
     ]
     call(kv, JOBS, "queue.put", jobs)
-    call(kv, JOBS, "queue.take", 1, HOUR_MS, None)
+    call(kv, JOBS, "queue.take_with_causes", 1, HOUR_MS, None)
 
 
 def pages_of(reading, call):

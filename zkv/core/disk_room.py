@@ -39,8 +39,6 @@ class Room(NamedTuple):
     """How much it may receive in backfills, or None for any amount."""
     delays_deletes: bool = False
     """Whether even deletes wait while compaction is making room."""
-    write_bytes: int | None = None
-    """How much can be written before the disk is full, or None if the disk has no size."""
 
 
 class Thresholds(NamedTuple):
@@ -64,7 +62,6 @@ class Thresholds(NamedTuple):
             is_full=free_bytes < self.writes_bytes,
             backfill_bytes=None if is_ample else max(0, usable_bytes - self.backfills_bytes),
             delays_deletes=usable_bytes < self.deletes_bytes,
-            write_bytes=max(0, free_bytes - self.writes_bytes),
         )
 
 

@@ -1,4 +1,4 @@
-"""The formats of the manager's pages and of the table of users that differ from today's only in their number.
+"""The old forms of the manager's pages, the table of users and the settings, which differ little from today's.
 
 They are read as today's format, and are stored in it with their next change.
 """
@@ -6,12 +6,23 @@ They are read as today's format, and are stored in it with their next change.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
+
+CHOSEN_SETTINGS_VERSION: Final = 8
+"""Settings that were recorded at a lower cluster version must pass through `chosen_settings`."""
 
 
 def state_format(number: Any) -> Any:
     """Return the format in which to read the manager's pages. Format 7 is format 8 without features."""
     return 8 if number == 7 else number
+
+
+def state_features(cluster_version: int) -> list[str]:
+    """Return the field `features` of the manager's state, which keeps releases before 0.8 from opening newer data.
+
+    They ignore the stored cluster version, but refuse a state that has a feature which they do not know.
+    """
+    return [f"cluster-version-{cluster_version}"] if cluster_version else []
 
 
 def users_format(number: Any) -> Any:
@@ -22,7 +33,7 @@ def users_format(number: Any) -> Any:
 def users_digest_prefix(*, has_one_shard_grants: bool) -> int:
     """Return the number that takes the place of the format in the digest of a table of users.
 
-    Release 0.7 packs a table in the lowest format that can hold it, and all members must compute the same digest.
+    It is the lowest format that can hold the table. All members must compute the same digest, so it cannot change.
     """
     return 2 if has_one_shard_grants else 1
 

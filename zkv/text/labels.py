@@ -30,10 +30,10 @@ OPERATIONS: Final = {
     "collection read": ("evaluate", "read_series"),
     "collection write": ("collection", "series"),
     "transaction step": ("atomic", "lock", "prepare", "commit", "finish", "abort", "draft", "hold"),
-    "watch or wait": ("watch", "await", "poll"),
+    "watch or wait": ("watch", "poll"),
     "mixed batch": ("mixed",),
     "dump": ("barrier", "release"),
-    "load": ("replace", "space", "waiters"),
+    "load": ("replace", "waiters"),
     "monitoring": ("queues", "groups", "usage", "size", "room"),
 }
 """Each word, and the operations that it covers, as `zkv.core.operations.label_of` names them."""

@@ -19,8 +19,8 @@ import pytest
 
 from tests.process.support import NO_FAILOVER, STEADY, WAIT_S, eventually, run, succeed
 from tests.support.wording import check_wording, raises
-from zkv import AccessDenied, AsyncClient, Client, LocalCluster, SecretText, SettingError
-from zkv.core.protocol.messages import Hello, Welcome
+from zkv import AccessDenied, AsyncClient, Client, LocalCluster, SecretText, SettingError, __version__
+from zkv.core.protocol.messages import ClientHello, Welcome
 from zkv.core.settings import split_endpoint
 from zkv.data.dumping.cluster import dump
 from zkv.runtime.client.admin_link import AdminLink
@@ -69,7 +69,7 @@ def test_each_secret_role_grants_only_its_access(tmp_path: Path) -> None:
             assert done.returncode == 77
             check_wording(done.stderr)
             with AdminLink(cluster.manager, WAIT_S, secret=writer) as link:
-                heartbeats = link._request(Hello(0), Welcome).heartbeat_endpoint
+                heartbeats = link._request(ClientHello(__version__), Welcome).heartbeat_endpoint
             check_wording(diagnose(heartbeats, Keyring(writer, CLIENT)).why)
             cluster.kill(kv.locate("key"))
             cluster.restart_manager()

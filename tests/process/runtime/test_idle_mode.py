@@ -10,9 +10,9 @@ import pytest
 import zmq
 
 from tests.process.support import BRIEFLY_STEADY, WAIT_S
-from zkv import LocalCluster
+from zkv import LocalCluster, __version__
 from zkv.core.protocol import wire
-from zkv.core.protocol.messages import Hello, Welcome
+from zkv.core.protocol.messages import ClientHello, Welcome
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.transport import sockets
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.process
 def subscribed(manager: str) -> Iterator[zmq.Socket[bytes]]:
     """Yield a subscription to the manager's broadcasts."""
     with AdminLink(manager, WAIT_S) as link:
-        endpoint = link._request(Hello(None), Welcome).map_endpoint
+        endpoint = link._request(ClientHello(__version__), Welcome).map_endpoint
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     try:
         subscriber = sockets.subscriber(context)

@@ -81,14 +81,14 @@ def test_manager_keeps_state_across_restart_and_exits_on_sigterm(start: Start, t
         first = link.status()
     assert first["health"] == "forming"
     assert accepts_death_reports(endpoint)
-    _, *ports, boot, cluster_ms = request(endpoint, wire.HELLO, None, wire.WELCOME)
+    _, *ports, boot, cluster_ms = request(endpoint, wire.HELLO, {"release": __version__}, wire.WELCOME)
     assert cluster_ms > 1_700_000_000_000, "cluster time begins as Unix time"
 
     process.kill()
     process.wait()
     process, again = start("--bind", endpoint, "--state-dir", str(tmp_path))
     assert again == endpoint
-    settings, *ports_again, boot_again, _ = request(endpoint, wire.HELLO, None, wire.WELCOME)
+    settings, *ports_again, boot_again, _ = request(endpoint, wire.HELLO, {"release": __version__}, wire.WELCOME)
     assert ports_again == ports, "the ports are reused, so that peers reconnect"
     assert boot_again != boot
     assert settings["nodes"] == 2, "the stored settings take precedence"

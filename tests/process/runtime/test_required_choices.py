@@ -4,7 +4,6 @@ import pytest
 from click.testing import CliRunner
 
 from zkv.cli import manager, node
-from zkv.migrations.launchers import current_manager_arguments, current_node_arguments, current_web_arguments
 from zkv.runtime.parent_process import LOG_FILE_ENV
 
 pytestmark = pytest.mark.every_commit
@@ -81,11 +80,7 @@ def test_manager_refuses_to_send_the_password_of_etcd_in_clear_text(started):
     assert (runner.invoke(manager.main, [*flags, "--insecure"]).exit_code, len(started)) == (0, 1)
 
 
-def test_former_launcher_implies_the_choices_that_it_does_not_pass(monkeypatch):
-    monkeypatch.setenv(LOG_FILE_ENV, "server1.log")
-    assert current_node_arguments(["--name", "a"]) == ["--name", "a", "--in-memory"]
-    assert current_node_arguments(["--data-dir", "a"]) == ["--data-dir", "a", "--insecure"]
-    assert current_node_arguments(["--data-dir", "a", "--secret", "b"]) == ["--data-dir", "a", "--secret", "b"]
-    assert current_manager_arguments(["--state-dir", "a"]) == ["--state-dir", "a", "--insecure"]
-    assert current_web_arguments(["--host=0.0.0.0"]) == ["--host=0.0.0.0", "--insecure"]
-    assert current_web_arguments(["--listen-fd=3"]) == ["--listen-fd=3"]
+@pytest.mark.parametrize(("server", "flags"), [(node, NODE), (manager, ("--state-dir=used",))])
+def test_start_by_a_launcher_implies_no_choice(started, server, flags):
+    result = CliRunner(env={LOG_FILE_ENV: "server1.log"}).invoke(server.main, flags)
+    assert (result.exit_code, started) == (2, [])

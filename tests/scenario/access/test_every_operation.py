@@ -93,11 +93,11 @@ def other_cases(world, namespace, form):
     prefix, partition = key[:-1], partition_prefix(row)
     whole, tokens = prefix_of(namespace), (wire.pack_u16([0]), wire.pack_u64(world.tokens[:1]))
     reads = [
-        *(Order(op, [key]) for op in (*sorted(ops.REPLICA_READS), ops.AWAIT)),
+        *(Order(op, [key]) for op in sorted(ops.REPLICA_READS)),
         *(Order(op, [key], None, [0]) for op in ops.CACHED_READS),
         Order(ops.GET, [key, row]),
         Order(ops.HOLD, [key], [1], [0]),
-        *(Order(op, [key], None, [0], [0]) for op in (ops.SIZE, ops.WAITERS, ops.ROOM, ops.SPACE)),
+        *(Order(op, [key], None, [0], [0]) for op in (ops.SIZE, ops.WAITERS, ops.ROOM)),
         Order(ops.RANGE, [partition], [END], [20]),
         *(Order(ops.SCAN, [prefix], [mode], [0], [0]) for mode in range(1 << wire.SCAN_MODE_BITS)),
         Order(ops.SCAN, [whole], [wire.FOR_DUMP | wire.SCAN_FROZEN], [0], [0]),

@@ -15,7 +15,7 @@ from zkv.core.node.scans import open_scans, scan
 from zkv.core.node.serving import held
 from zkv.core.node.serving.reasons import Deferral, Reason
 from zkv.core.node.storage import sessions
-from zkv.core.node.waits import item_waits, subscriptions, watch
+from zkv.core.node.waits import subscriptions, watch
 from zkv.core.node.waits.interests import INTEREST_BYTES
 from zkv.core.protocol import wire
 from zkv.core.protocol.dump_rounds import HOLD, Round
@@ -34,10 +34,6 @@ def key_of(user, name="planted"):
 
 def waits(world, user, order):
     return world.send(user, order, client=CLIENT + next(NUMBERS)).status == UNANSWERED
-
-
-def await_item(world, user):
-    return waits(world, user, Order(ops.AWAIT, [key_of(user)]))
 
 
 def watch_prefix(world, user):
@@ -71,7 +67,6 @@ def open_scan(world, user):
 
 POOLS = {
     "open scans": (open_scan, open_scans, "MAX_SCANS", POOL),
-    "blocking pops": (await_item, item_waits, "MAX_POLLS", POOL),
     "watches": (watch_prefix, watch, "POLLS_LIMIT", POOL),
     "waiting clients": (poll, subscriptions, "WAITING_CLIENTS", POOL),
     "memory of waits": (poll, subscriptions, "INTEREST_TOTAL_BYTES", POOL * INTEREST_BYTES),

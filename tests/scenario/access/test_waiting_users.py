@@ -67,7 +67,6 @@ def waits_of(world, user):
     """Start each kind of long poll, and return the answers."""
     tokens = wire.pack_u16([0]), wire.pack_u64(world.tokens[:1])
     orders = [
-        Order(ops.AWAIT, [KEY_S]),
         *(Order(ops.WATCH, [prefix], None, world.tokens[:1], [0]) for prefix in (KEY_S, TUPLE_PREFIX)),
         *(world.poll(row) for row in ([ITEM, KEY_S], [KEY, KEY_S, 0, None])),
         *(world.poll([PREFIX, prefix, *tokens]) for prefix in (KEY_S, TUPLE_PREFIX)),
@@ -97,7 +96,7 @@ def test_rule_56_change_of_a_user_ends_its_waits_and_no_others(path, change):
     write_to_all_waits(world)
     assert [answer.data for answer in ended] == last_frames
     assert {answer.status for answer in kept} == {"OK"}
-    assert world.ask("visitor", Order(ops.AWAIT, [KEY_S])).status == DENIED
+    assert world.ask("visitor", world.poll([ITEM, KEY_S])).status == DENIED
 
 
 def test_grant_ends_a_watch_that_would_leave_out_the_new_namespace():

@@ -9,7 +9,7 @@ def put(bench, *names, delay_ms=0, priority=0, key=C):
 
 
 def take(bench, most=1, hide_ms=60_000, tries=None):
-    return [(name, claim) for name, claim, *_ in call(bench, "queue.take", most, hide_ms, tries)]
+    return [(name, claim) for name, claim, *_ in call(bench, "queue.take_with_causes", most, hide_ms, tries)]
 
 
 def jobs_in(bench, state, most=1000):

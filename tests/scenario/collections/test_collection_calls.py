@@ -177,7 +177,7 @@ def put_job(bench):
 
 def take(bench):
     """Take the job, and return its id and claim."""
-    ((name, claim, _, _),) = call(bench, "queue.take", 1, HIDE_MS, None)
+    ((name, claim, *_),) = call(bench, "queue.take_with_causes", 1, HIDE_MS, None)
     return name, claim
 
 
@@ -185,7 +185,7 @@ def test_rule_53_only_the_latest_claim_completes_a_job_in_a_transaction():
     bench = cluster()
     put_job(bench)
     paused = take(bench)
-    assert call(bench, "queue.take", 1, HIDE_MS, None) == []
+    assert call(bench, "queue.take_with_causes", 1, HIDE_MS, None) == []
     bench.advance(2 * HIDE_MS)
     latest = take(bench)
     effect = put(S, "+")._replace(op=operations.APPEND)
@@ -200,8 +200,8 @@ def test_rule_53_claim_ends_when_its_job_is_put_back(verb):
     bench = cluster()
     put_job(bench)
     claim = take(bench)
-    arguments = ([(*claim, 0)], False) if verb == "release" else ([claim],)
-    assert call(bench, f"queue.{verb}", *arguments) == [True]
+    arguments = ("queue.release_with_cause", [claim], 0, False, b"") if verb == "release" else ("queue.revive", [claim])
+    assert call(bench, *arguments) == [True]
     assert call(bench, "queue.extend", [claim], HIDE_MS, False) == [False]
     assert call(bench, "queue.done", [claim], False) == [False]
     assert call(bench, "queue.counts") == [1, 0, 0, 0]

@@ -128,7 +128,7 @@ def test_causes_take_at_most_a_tenth_of_a_quota_and_evict_nothing(eviction, keys
 
     run("queue.put", [(b"%d" % number, number, 0, 0, 0, False) for number in range(40)])
     size = quotas.size_of("shop")
-    for name, claim, *_ in run("queue.take", 40, 60_000, None):
+    for name, claim, *_ in run("queue.take_with_causes", 40, 60_000, None):
         assert run("queue.release_with_cause", [(name, claim)], 0, False, bytes(CAUSE_BYTES)) == [True]
     grown = quotas.size_of("shop") - size
     assert grown == 0 if keys else CAUSE_BYTES < grown <= QUOTA / 10
@@ -141,7 +141,8 @@ def test_every_view_of_a_queue_shows_that_a_claim_has_expired():
     jobs.release(jobs.take()[0], b"first")
     jobs.take()
     for state, cause in (("taken", b"first"), ("ready", EXPIRED_CAUSE)):
-        assert jobs.call("get_with_cause", b"0") == [*jobs.call("get", b"0"), cause]
+        index, *_, found = jobs.call("get_with_cause", b"0")
+        assert (STATES[index], found) == (state, cause)
         for verb, arguments in (("jobs", (STATES.index(state), b"", 9)), ("page", (QUEUE_START,))):
             (row,), _ = jobs.call(f"{verb}_with_causes", *arguments)
             assert (row[0], row[-1]) == (b"0", cause)
@@ -157,7 +158,7 @@ def test_copy_of_a_queue_has_the_same_causes():
 
 
 @pytest.mark.parametrize("verb", ["done", "cancel", "release"])
-def test_verbs_without_causes_leave_no_cause_behind(verb):
+def test_calls_without_a_cause_leave_no_cause_behind(verb):
     jobs = Queue()
     jobs.put(2)
     assert not stored_causes(jobs.bench)
@@ -166,8 +167,9 @@ def test_verbs_without_causes_leave_no_cause_behind(verb):
     if verb == "cancel":
         jobs.call("cancel", b"0")
     else:
-        ((name, claim, _, _),) = jobs.call("take", 1, HIDE_MS, None)
-        assert jobs.call(verb, [(name, claim, 0) if verb == "release" else (name, claim)], False) == [True]
+        ((name, claim, *_),) = jobs.call("take_with_causes", 1, HIDE_MS, None)
+        verb, *options = ("release_with_cause", 0, False, b"") if verb == "release" else ("done", False)
+        assert jobs.call(verb, [(name, claim)], *options) == [True]
     assert not stored_causes(jobs.bench)
 
 

@@ -12,7 +12,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import read_parts
 
 JOBS, SCORES, ITEMS = S, S2, S3
-TAKE = "queue.take", 1, 60_000, None
+TAKE = "queue.take_with_causes", 1, 60_000, None
 
 
 def new_job(name):

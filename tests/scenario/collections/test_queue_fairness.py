@@ -21,7 +21,7 @@ def small_steps(monkeypatch):
 
 
 def values(bench, most, tries=None, hide_ms=60_000):
-    return [value for *_, value in call(bench, "queue.take", most, hide_ms, tries)]
+    return [value for _, _, _, value, _ in call(bench, "queue.take_with_causes", most, hide_ms, tries)]
 
 
 def has_lanes(bench):
@@ -111,11 +111,11 @@ def test_rule_53_job_keeps_its_id_in_every_state_and_is_cancelled_unless_taken(s
     bench = cluster()
     job_in(bench, state)
     assert call(bench, "queue.add", b"id", "second", 0, 0) is False
-    index, _, value, priority, *_ = call(bench, "queue.get", b"id")
+    index, _, value, priority, *_ = call(bench, "queue.get_with_cause", b"id")
     assert (STATES[index], value, priority) == (state, "first", 1)
     assert call(bench, "queue.cancel", b"id") == index
     assert bool(all_members(bench)) == (state == "taken")
-    assert call(bench, "queue.cancel", b"other") is call(bench, "queue.get", b"other") is None
+    assert call(bench, "queue.cancel", b"other") is call(bench, "queue.get_with_cause", b"other") is None
 
 
 def test_rule_53_claim_does_not_fit_a_later_job_with_the_same_id():

@@ -57,7 +57,7 @@ def test_age_counts_from_when_a_job_last_became_ready():
     assert age(bench) == 40
     (claim,) = take(bench)
     bench.advance(100)
-    call(bench, "queue.release", [(*claim, 0)], False)
+    call(bench, "queue.release_with_cause", [claim], 0, False, b"")
     bench.advance(50)
     assert age(bench) == 50
     (claim,) = take(bench, hide_ms=10, tries=1)
@@ -79,7 +79,7 @@ def test_jobs_that_return_to_the_head_do_not_hide_an_older_one(returned, delay_m
     put(bench, *range(-300, 0))
     put(bench, "urgent", priority=5)
     bench.advance(200)
-    call(bench, "queue.release", [(*claim, 0) for claim in claims], False)
+    call(bench, "queue.release_with_cause", claims, 0, False, b"")
     assert take(bench, 0) == []  # moves the due jobs to the head
     assert age(bench) == 400
 
@@ -128,7 +128,7 @@ def test_states_and_ages_match_a_model(seed):
                 claims[name], model[name] = claim, ("taken", now_ms + wait_ms, "dead" if tries else "ready")
         elif claims:
             name, claim = claims.popitem()
-            assert call(bench, "queue.release", [(name, claim, wait_ms)], True) == [True]
+            assert call(bench, "queue.release_with_cause", [(name, claim)], wait_ms, True, b"") == [True]
             model[name] = "delayed", now_ms + wait_ms, "ready"
         bench.advance(10)
         summary = call(bench, "queue.summary")

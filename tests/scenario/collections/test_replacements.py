@@ -121,7 +121,9 @@ def test_if_absent_keeps_a_key_that_is_created_between_two_instalments():
 def test_claim_that_is_given_during_a_load_fits_no_loaded_job():
     bench, claims = (runner := Runner(cluster())).bench, []
     load(runner, QUEUE)
-    runner.before = lambda _: claims.extend(row[1] for row in call(bench, "queue.take", 3, 9000, None, client="r"))
+    runner.before = lambda _: claims.extend(
+        row[1] for row in call(bench, "queue.take_with_causes", 3, 9000, None, client="r")
+    )
     load(runner, QUEUE, 60)
     named = [(job[0], claim) for job in copy_of(C, QUEUE, 60, 60).items() for claim in claims]
     call(bench, "queue.done", named, False, client="r")

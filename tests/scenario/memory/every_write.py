@@ -53,7 +53,7 @@ def verb(*call):
     return Op(operations.COLLECTION, "", wire.pack(call))
 
 
-TAKE_ALL = verb("queue.take", 100, HOUR_MS, None)
+TAKE_ALL = verb("queue.take_with_causes", 100, HOUR_MS, None)
 TAKE_ENTRIES = verb("group.take", GROUP, 100, HOUR_MS, None)
 
 
@@ -214,7 +214,6 @@ def _collection_writes(size):
         needs_claims=True,
         steady=[
             verb("queue.extend", claims, 2 * HOUR_MS, False),
-            verb("queue.release", [(*claim, 0) for claim in claims], False),
             verb("queue.release_with_cause", claims, 0, False, b"the cause"),
             verb("queue.revive", claims),
             verb("queue.done", claims[:2], True),

@@ -67,13 +67,10 @@ LARGE_VERBS = {
     "consumer.history": (DELIVERED, GROUP, b"a", ZERO_ID, ALL),
     "consumer.claim": (DELIVERED, GROUP, b"b", IDS, 0, [None, None, None, None, False, False]),
     "consumer.sweep": (DELIVERED, GROUP, b"b", ZERO_ID, ALL, ALL, 0, False),
-    "queue.get": (ONE_JOB, b"a"),
     "queue.get_with_cause": (ONE_JOB, b"a"),
-    "queue.take": (JOBS, ALL, HOUR_MS, None),
     "queue.take_with_causes": (JOBS, ALL, HOUR_MS, None),
     "queue.page_with_causes": (JOBS, b""),
     "queue.jobs_with_causes": (JOBS, 0, b"", ALL),
-    "queue.dead": (DEAD_JOBS, 0, ALL),
     "queue.dead_with_causes": (DEAD_JOBS, 0, ALL),
 }
 """The verbs that return items: the calls that fill a collection, and arguments that ask for as much as possible."""
@@ -85,7 +82,7 @@ _SMALL_VERBS = """
     stream.has_after stream.add stream.restore stream.trim stream.info
     stream.delete stream.set_last stream.keep group.counts group.create group.put group.set_claims group.seek
     group.delete group.extend group.release group.revive group.done consumer.create consumer.delete consumer.ack
-    queue.counts queue.summary queue.put queue.add queue.set_claims queue.cancel queue.extend queue.release
+    queue.counts queue.summary queue.put queue.add queue.set_claims queue.cancel queue.extend
     queue.revive queue.done queue.put_with_causes queue.release_with_cause
 """
 SMALL_VERBS = {
@@ -141,8 +138,8 @@ LARGE_OPERATIONS = {
 CARRIERS = {ops.COLLECTION, *carriers(Op(ops.GET, VALUE))}
 _SMALL_OPERATIONS = """
     PUT DELETE EXISTS PUT_IF_ABSENT PUT_IF_PRESENT PUT_IF_VERSION DELETE_IF_VERSION INCR APPEND TOUCH TTL
-    INCR_WITH_TTL INCR_IF_PRESENT PUT_KEEPING_TTL COMMIT FINISH ABORT BARRIER RELEASE AWAIT RENEW KIND PUT_VALUE
-    PUT_VALUE_IF_PRESENT INCR_INTEGER INCR_DECIMAL CACHED_EXISTS REPLACE SIZE ROOM SPACE HOLD WAITERS
+    INCR_WITH_TTL INCR_IF_PRESENT PUT_KEEPING_TTL COMMIT FINISH ABORT BARRIER RELEASE RENEW KIND PUT_VALUE
+    PUT_VALUE_IF_PRESENT INCR_INTEGER INCR_DECIMAL CACHED_EXISTS REPLACE SIZE ROOM HOLD WAITERS
 """
 SMALL_OPERATIONS = {getattr(ops, name) for name in _SMALL_OPERATIONS.split()}
 """The operations that return a few numbers."""

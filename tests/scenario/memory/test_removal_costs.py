@@ -105,7 +105,7 @@ def test_busy_node_answers_a_count_at_once_beside_a_few_hundred_expired_keys():
     assert (left(ask), ask.value[5]) == ([], 0)
 
 
-@pytest.mark.parametrize("prefix", ["zkv:queue:mail:job:", b"", prefix_of("other")])
+@pytest.mark.parametrize("prefix", [b"", prefix_of("other")])
 def test_mass_expiry_does_not_hold_up_a_scan_that_has_no_keys_to_look_at(prefix):
     bench = loaded()
     make_busy(bench)

@@ -50,7 +50,8 @@ def test_rule_53_load_keeps_claims_only_on_request(loader, kind, keeps_claims):
     else:
         loader.call("queue.put", [(b"%d" % number, number, number % 2, 0, 0, False) for number in range(6)])
     takes = (HOUR_MS, None), (HOUR_MS, 1), (1, None)  # held, on the last attempt, and overdue
-    claims = [job[:2] for take in takes for job in loader.call(f"{kind}.take", *group, 2, *take)]
+    verb = "group.take" if group else "queue.take_with_causes"
+    claims = [job[:2] for take in takes for job in loader.call(verb, *group, 2, *take)]
     loader.bench.advance(10)
     counts = loader.call(f"{kind}.counts", *group)
     loader.dump()

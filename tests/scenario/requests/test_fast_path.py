@@ -16,6 +16,7 @@ import pytest
 from tests.scenario.harness import Bench, S, T
 from tests.scenario.requests.equivalence import ARGUMENTS, FIRST_ID, LONG, difference, snapshot
 from tests.scenario.schedules.random_schedule import KEYS, Schedule
+from tests.scenario.shared_waits import poll
 from tests.scenario.transaction_calls import Steps, cluster, put
 from zkv.core import operations
 from zkv.core.node.execution.staging import Failed, Staging
@@ -27,6 +28,7 @@ from zkv.core.protocol.collections import DEQUE, HASH, QUEUE, READS, SET, SORTED
 from zkv.core.protocol.messages import Request, read
 from zkv.core.protocol.steps import Op
 from zkv.core.protocol.streams import ZERO_ID
+from zkv.core.protocol.waits import ITEM
 
 pytestmark = pytest.mark.extended
 
@@ -159,8 +161,7 @@ def test_every_reading_verb_on_fast_path_matches_general_path(monkeypatch: pytes
         bench = Bench(s=replicas, t=replicas, **settings)
         bench.put("P", T, "opens the session")
         if is_special and verb.kind in (DEQUE, SORTED_SET, QUEUE):
-            for _ in range(8):
-                bench.op(operations.AWAIT, "P", [S], None, client="w")
+            poll(bench, 1, [[number, ITEM, S] for number in range(8)])
         if condition != "missing":
             call(bench, S, *FILLS[verb.kind])
         if condition != "missing" and name.startswith(("group.", "consumer.")):

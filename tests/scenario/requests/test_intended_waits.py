@@ -5,11 +5,13 @@ from itertools import count
 import pytest
 
 from tests.scenario.collection_calls import C
+from tests.scenario.shared_waits import poll
 from tests.scenario.transaction_calls import Steps, cluster
 from zkv.client.namespaces import stored_key
 from zkv.core import operations
 from zkv.core.node.node import Node
 from zkv.core.protocol.steps import Op, TransactionStep
+from zkv.core.protocol.waits import ITEM
 from zkv.core.shardmap import shard_of
 
 
@@ -49,5 +51,5 @@ def test_only_the_time_in_the_line_is_left_out(bench, namespace, ending, prefix,
 
 
 def test_long_poll_leaves_no_arrival_that_would_displace_those_of_slow_requests(bench):
-    bench.op(operations.AWAIT, "P", [C], None)
+    assert poll(bench, 1, [[1, ITEM, C]]).status == "UNANSWERED"
     assert not bench.node("P").state.stats.latency.arrivals

@@ -10,7 +10,6 @@ from tests.scenario.harness import S2, Bench, S, T
 from tests.scenario.managed_cluster import ManagedCluster
 from tests.scenario.requests.scans import BOTH, left, make_busy, survey
 from zkv.core import operations
-from zkv.core.namespaces import prefix_of
 from zkv.core.node.environment import pacing
 from zkv.core.node.scans import whole_shards
 from zkv.core.node.serving.decision import MAX_WAIT_MS
@@ -174,27 +173,6 @@ def test_malformed_multi_shard_scan_is_refused(
     shards = [0] * len(keys)
     assert bench.op(operations.SURVEY, "P", keys, values, operands=operands, shards=shards).status == "REFUSED"
     assert bench.put("P", S, "v").status == "OK"
-
-
-@pytest.mark.parametrize("prefix", ["zkv:queue:mail:job:", prefix_of("shop") + "zkv:queue:mail:job:"])
-def test_scan_for_old_jobs_examines_only_the_shards_that_have_some(prefix: str) -> None:
-    bench = Bench(s="PB", t="PB")
-    job = next(key for number in range(100) if shard_of(key := f"{prefix}{number}", 2) == 0)
-    others = [prefix.partition("zkv:queue:")[0] + key for key in OTHERS]  # in the same namespace
-    bench.put("P", others, ["v"] * len(others))
-
-    def scan(at: str) -> tuple[list[str], list[int], int]:
-        bench.advance(1)
-        ask = survey(bench, at, prefix=prefix)
-        return ask.value[0], left(ask), bench.node(at).dispatcher.scans.examined
-
-    assert scan("P") == ([], [], 0)
-    bench.put("P", job, "v")
-    found = [job], [], whole_shards.cost_of(1 + sum(shard_of(key, 2) == 0 for key in others), 1)
-    assert scan("P") == found
-    bench.change(s="BP", t="BP")
-    bench.advance(1000)
-    assert scan("B") == found
 
 
 def test_scan_does_not_pass_the_expired_keys_of_a_shard_taken_over_in_its_step() -> None:

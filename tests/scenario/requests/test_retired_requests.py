@@ -1,4 +1,4 @@
-"""A node refuses the requests that only old clients send, and names the step to take."""
+"""A node refuses the requests of an old client that is still running, and names the step to take."""
 
 import pytest
 
@@ -14,40 +14,40 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
 from zkv.core.protocol.waits import KEY, Poll
 
-WITH_VERSIONS = 1 << 44
-
 
 def evaluation(*call):
     return [wire.pack([(operations.COLLECTION, wire.pack(call), 0)])]
 
 
 RETIRED = {
-    "idle watch": (operations.WATCH, "", None, 3),
-    "position": (52, "", None, 0),
-    "begin flush": (53, "", None, 0),
-    "end flush": (54, "", None, 0),
-    "delete if old": (55, S, None, 0),
-    "scan with versions": (operations.SCAN, "", [wire.SCAN_KEYS | WITH_VERSIONS], 0),
-    "survey with versions": (operations.SURVEY, "", [wire.pack_u16([0])], 0),
-    "barrier without a round": (operations.BARRIER, "", None, 0),
-    "frozen scan of all keys": (operations.SCAN, "", [wire.SCAN_FROZEN], 0),
-    "page of a queue": (operations.EVALUATE, C, evaluation("queue.page", b""), 0),
-    "jobs of a queue": (operations.EVALUATE, C, evaluation("queue.jobs", 0, b"", 1), 0),
-    "negative version": (operations.POLL, "", [wire.pack(Poll(0, 1, 1, 0, [[1, KEY, S, ~5, None]], []))], 0),
+    **{f"operation {op}": (op, S, None) for op in sorted(operations.RESERVED)},
+    "queue.page": (operations.EVALUATE, C, evaluation("queue.page", b"")),
+    "queue.jobs": (operations.EVALUATE, C, evaluation("queue.jobs", 0, b"", 1)),
+    "queue.get": (operations.EVALUATE, C, evaluation("queue.get", b"id")),
+    "queue.dead": (operations.EVALUATE, C, evaluation("queue.dead", 0, 1)),
+    "queue.take": (operations.COLLECTION, C, [wire.pack(["queue.take", 1, 100, None])]),
+    "queue.release": (operations.COLLECTION, C, [wire.pack(["queue.release", [(b"id", 1, 0)], False])]),
 }
+
+
+def refusal_of(op, key, values):
+    bench = Bench(s="PB", t="PB")
+    bench.client("a")
+    now_ms = bench.clock_ms("a")
+    call = bench.submit("a", Call(op, [key], values, now_ms, now_ms + 5000, operands=[0], shards=[0]))
+    bench.advance(100)
+    assert call.failure.kind == REFUSED
+    return call.failure.text
 
 
 @pytest.mark.parametrize("name", RETIRED)
 def test_retired_request_fails_with_the_step_to_take(name):
-    op, key, values, ack = RETIRED[name]
-    bench = Bench(s="PB", t="PB")
-    bench.client("a")
-    now_ms = bench.clock_ms("a")
-    operand = WITH_VERSIONS if op == operations.SURVEY else 0
-    call = bench.submit("a", Call(op, [key], values, now_ms, now_ms + 5000, ack, [operand], None, [0]))
-    bench.advance(100)
-    assert call.failure.kind == REFUSED
-    assert "upgrade the client to zkv 0.8 or later" in call.failure.text
+    assert "an old client needs an upgrade" in refusal_of(*RETIRED[name])
+
+
+def test_wait_for_a_negative_version_is_refused():
+    poll = Poll(0, 1, 1, 0, [[1, KEY, S, ~5, None]], [])
+    assert "invalid interest" in refusal_of(operations.POLL, "", [wire.pack(poll)])
 
 
 def test_transaction_writes_no_mark():

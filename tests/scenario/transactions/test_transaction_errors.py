@@ -228,7 +228,9 @@ def test_entry_that_was_refused_is_not_added_when_the_clock_goes_back(clock):
 def test_cancel_runs_again_if_its_job_is_taken_at_the_time_of_the_commit(clock):
     runner = Runner(cluster())
     name = runner.transact(lambda tx: tx.queue("jobs").put("job"))
-    runner.transact(lambda tx: tx._run(tx._call_collection(tx.queue("jobs")._key, ("queue.take", 1, 100, None))))
+    runner.transact(
+        lambda tx: tx._run(tx._call_collection(tx.queue("jobs")._key, ("queue.take_with_causes", 1, 100, None)))
+    )
     clock[0], results = 1101, []
 
     def cancel(tx):

@@ -180,7 +180,7 @@ def test_rule_43_only_readers_share_a_lock(first, second):
 
 
 @pytest.mark.parametrize("takeover", [False, True])
-@pytest.mark.parametrize("index", range(5))
+@pytest.mark.parametrize("index", range(4))
 def test_retry_of_each_step_gets_the_original_result(index, takeover):
     bench = cluster()
     steps = Steps(bench).run(index)
@@ -188,7 +188,7 @@ def test_retry_of_each_step_gets_the_original_result(index, takeover):
     if takeover:
         bench.change(s="BP", t="CQ")
         bench.advance(50)
-    retry = bench.again(ask, primary(bench, "ststs"[index]))
+    retry = bench.again(ask, primary(bench, "stst"[index]))
     assert (retry.status, retry.version, retry.value) == ("OK", ask.version, ask.value)
     steps.run(start=index + 1)
     assert values(bench) == NEW

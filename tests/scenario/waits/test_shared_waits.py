@@ -141,7 +141,7 @@ def test_rule_55_job_wakes_a_worker_when_its_delay_and_then_its_lease_ends(prior
         assert outcome(job) == WAITING
         bench.advance(20)
         assert outcome(job) is True
-        assert call(bench, "queue.take", 1, 300, None)
+        assert call(bench, "queue.take_with_causes", 1, 300, None)
 
 
 # --- marks ------------------------------------------------------------------------------------------------------------

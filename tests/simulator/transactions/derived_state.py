@@ -44,7 +44,6 @@ from zkv.core.protocol.collections import (
 from zkv.core.protocol.groups import GROUP, SCOPE, SUMMARY
 from zkv.core.protocol.inline import members_of
 from zkv.core.protocol.streams import ENTRY
-from zkv.migrations.old_job_scans import is_old_job
 
 MEMBERS_PER_ITEM: Final = {HASH: 1, DEQUE: 1, SET: 1, SORTED_SET: 2, QUEUE: 3, STREAM: 1}
 _CURSOR_ZERO: Final = 2**62
@@ -74,7 +73,6 @@ def check_derived_state(process: NodeProcess) -> None:
         _compare(process, f"tombstone size of shard {shard}", store.tombstone_bytes.get(shard, 0), tombstone_bytes)
         script_bytes = sum(store.size_of_entry(key, table[key]) for key in tuples if is_script(key))
         _compare(process, f"script size of shard {shard}", store.script_bytes.get(shard, 0), script_bytes)
-        _compare(process, f"old jobs of shard {shard}", store.old_jobs.get(shard, 0), sum(map(is_old_job, table)))
         _compare(process, f"number of range keys in shard {shard}", len(find_ranges(table)), 0)
         size += _check_registry(process, shard, sorted(filter(is_member, present)))
         if shard in process.core.primary.active:  # a learner may lack some members

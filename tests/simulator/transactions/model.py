@@ -109,13 +109,13 @@ class ModelQueue(ModelCollection):
     def _change(self, name: bytes, **changes: Any) -> None:
         self.items[name] = self.items[name]._replace(**changes)
 
-    def _for_held(self, claims: Iterable[Sequence[Any]], change: Callable[..., Any]) -> list[bool]:
-        """Call `change(id, job, …)` for each claim that is current, and return which were."""
+    def _for_held(self, claims: Iterable[Claim], change: Callable[..., Any]) -> list[bool]:
+        """Call `change(id, job)` for each claim that is current, and return which were."""
         held = []
-        for name, claim, *others in claims:
+        for name, claim in claims:
             held.append(name in self.items and self.items[name].claim == claim)
             if held[-1]:
-                change(name, self.items[name], *others)
+                change(name, self.items[name])
         return held
 
     def _deliveries(self, names: Iterable[bytes]) -> list[list[Any]]:
@@ -197,8 +197,8 @@ class ModelQueue(ModelCollection):
 
         return self._for_held(claims, hide)
 
-    def release(self, claims: Iterable[tuple[bytes, int, int]], is_unused: bool) -> list[bool]:
-        def put_back(name: bytes, job: ModelJob, delay_ms: int) -> None:
+    def release(self, claims: Iterable[Claim], delay_ms: int, is_unused: bool) -> list[bool]:
+        def put_back(name: bytes, job: ModelJob) -> None:
             self._change(name, state="ready", due_ms=self.context.now_ms, claim=self.context.new_claim(name))
             if is_unused and job.tries:
                 self._change(name, tries=job.tries - 1)

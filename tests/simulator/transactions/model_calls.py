@@ -128,6 +128,8 @@ def _on_queue(call: ModelCall, tx: TransactionOperations | None) -> Procedure[An
     arguments = [_LINES[call.arguments[0]]] if call.method == "page" else call.arguments
     is_blind = tx is not None and call.method not in ("length", "add")
     verb = _VERBS_WITH_CAUSES.get(call.method, f"queue.{call.method}"), *arguments
+    if call.method == "release":
+        verb = "queue.release_with_cause", *arguments, b"failed"
     result = yield from (tx or CLIENT)._call_collection(checked_key(call.key), verb, is_blind=is_blind)
     if is_blind and call.method == "done":
         return [True] * len(arguments[0])  # otherwise the transaction must fail

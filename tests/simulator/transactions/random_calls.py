@@ -256,7 +256,7 @@ class RandomCalls:
             case "extend":
                 return claims, rng.choice(HIDE_MS), rng.random() < 0.5
             case "release":
-                return [(*claim, rng.choice((0, rng.choice(HIDE_MS)))) for claim in claims], rng.random() < 0.5
+                return claims, rng.choice((0, rng.choice(HIDE_MS))), rng.random() < 0.5
             case "revive":
                 return [claims]
             case "done":

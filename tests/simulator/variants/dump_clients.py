@@ -20,11 +20,12 @@ from tests.simulator.checks.write_ledger import DumpedShard
 from tests.simulator.cluster import SimCluster
 from tests.simulator.processes import MANAGER_PID, ClientProcess, SimulatedProcess
 from tests.simulator.transactions.interpreter import Interpreter
+from zkv import __version__
 from zkv.client.plans import Procedure
 from zkv.core import operations
 from zkv.core.protocol import wire
 from zkv.core.protocol.dump_rounds import HOLD, KINDS
-from zkv.core.protocol.messages import Hello, Welcome, encode, read
+from zkv.core.protocol.messages import ClientHello, Welcome, encode, read
 from zkv.data.dump_source.batches import Batches
 from zkv.data.dumping.cluster import Dumped, dump_procedure
 from zkv.data.format import BadDump, DumpWriter, End, Entries, Foot, Head, Reader
@@ -63,7 +64,7 @@ class ClusterTimeQuery(SimulatedProcess):
             self._end(None)
         elif now_ms >= self._requested_ms + RESEND_MS:
             self._requested_ms = now_ms
-            frame = encode(Hello(None), 0, 1, 0, 0)
+            frame = encode(ClientHello(__version__), 0, 1, 0, 0)
             self.sim.network.send(self.pid, self.sim.manager.pid, (self.pid.encode(), frame))
         self.wake_at(min(self._requested_ms + RESEND_MS, self._until_ms))
 

@@ -192,7 +192,7 @@ def test_ttl_returns_remaining_time(value: Any, expires_ms: int, left: int | Non
 def test_every_operation_except_replica_and_shard_reads_has_evaluation() -> None:
     others = operations.REPLICA_READS | operations.SHARD_READS | operations.PACKED | operations.DUMP_CONTROL
     others |= {*operations.CACHED_READS, operations.HOLD}
-    assert EVALUATIONS.keys() == operations.TABLE.keys() - others - {operations.RANGE, operations.AWAIT}
+    assert EVALUATIONS.keys() == operations.TABLE.keys() - others - {operations.RANGE}
     assert BLIND_WRITES <= operations.WRITES
 
 

@@ -1,6 +1,4 @@
-"""Today's processes accept the flags and the stored settings of a launcher of 0.7."""
-
-import zlib
+"""The settings and options that a launcher of 0.7 has stored are read, and are refused if they are given today."""
 
 import click
 import pytest
@@ -10,17 +8,8 @@ from zkv.cli.manager import main as manager
 from zkv.core.settings import ClusterSettings
 from zkv.errors import SettingError
 from zkv.launcher.spec import ClusterSpec
+from zkv.migrations.launchers import current_options
 from zkv.runtime.parent_process import LOG_FILE_ENV
-
-
-@pytest.mark.parametrize(
-    ("kept", "expected"),
-    [("memory_limit_bytes,eviction,oldest_client", "memory_limit_bytes,eviction"), ("oldest_client", ""), ("", "")],
-)
-def test_manager_ignores_the_removed_setting_among_its_flags(kept, expected):
-    arguments = ["--nodes", "4", "--oldest-client", "0.1", "--shards", "8", "--amend", "--keep", kept]
-    options = manager.make_context("zkv manager", arguments).params
-    assert (options["nodes"], options["shards"], options["keep"]) == (4, 8, expected)
 
 
 def test_spec_drops_the_removed_setting_of_a_plan():
@@ -33,14 +22,18 @@ def test_spec_refuses_the_removed_setting_if_it_is_given():
         ClusterSpec("/run", 3, 2, settings={"oldest_client": "0.1"}, given_settings=("oldest_client",))
 
 
-def test_settings_of_0_7_are_read_and_have_its_fingerprint():
+def test_stored_settings_are_read_without_the_removed_one():
     settings = ClusterSettings.from_wire({"memory_limit_bytes": 2**20, "eviction": "lru", "oldest_client": "0.1"})
     assert settings == ClusterSettings(memory_limit_bytes=2**20, eviction="lru")
-    assert settings.is_confirmed_by(zlib.crc32(b"1048576 lru 0.2"))
 
 
-def test_gateway_accepts_the_removed_mode_of_holding_only_from_a_launcher(monkeypatch):
-    with pytest.raises(click.ClickException, match="auto"):
-        gateway.make_context("zkv gateway", ["--hold=auto"])
-    monkeypatch.setenv(LOG_FILE_ENV, "gateway.log")
-    assert gateway.make_context("zkv gateway", ["--hold=auto"]).params["hold"] == "always"
+@pytest.mark.parametrize(("mode", "expected"), [("auto", {}), ("never", {"gateway_hold": "never"})])
+def test_stored_options_lose_only_the_removed_mode_of_holding(mode, expected):
+    assert current_options({"gateway_hold": mode}) == expected
+
+
+@pytest.mark.parametrize(("server", "flag"), [(manager, "--oldest-client=0.1"), (gateway, "--hold=auto")])
+def test_server_refuses_a_removed_flag_even_from_a_launcher(monkeypatch, server, flag):
+    monkeypatch.setenv(LOG_FILE_ENV, "server.log")
+    with pytest.raises(click.ClickException, match=r"oldest-client|auto"):
+        server.make_context("zkv", [flag])

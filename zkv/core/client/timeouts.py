@@ -42,7 +42,7 @@ MIB_MS: Final = 100.0
 
 def held_ms(op: int | bytes) -> float:
     """Return for how long a node may hold a request beyond the usual timeout of an attempt."""
-    return waits.HOLD_MS if op in (operations.AWAIT, operations.POLL) else 0.0
+    return waits.HOLD_MS if op == operations.POLL else 0.0
 
 
 def direct_wait_ms(link: Link) -> float:

@@ -14,7 +14,7 @@ leads. The replies list further managers, so one configured address is enough. T
 An address may also be that of a node, which replies with INTRODUCTION. That names the node's managers, and one of them
 becomes the current one. The node's map is passed to a client's core only after the managers have been silent for
 `PREFERENCE_MS`, so a running manager decides which cluster a new client joins (SAFETY 75). A client or a tool sends
-HELLO instead of LEADER_PULL to an address that may be a node's, because nodes of every release accept that.
+HELLO instead of LEADER_PULL to an address that may be a node's, because only a HELLO asks for the map.
 
 Safety does not depend on the result: a manager that wrongly believes that it leads cannot change anything (SAFETY 39).
 """
@@ -170,9 +170,6 @@ class LeaderDiscovery:
                 return self._on_introduction(endpoint, header.cluster, read(Introduction, frame), now_ms)
         except wire.UNPARSABLE:
             return endpoint == self.current
-        if header.kind == wire.HELLO_ACK:  # a node that does not know INTRODUCTION
-            self._on_node(endpoint, has_map=False)
-            return endpoint == self.current and not self._is_member
         if header.kind in (wire.LEADER, wire.WELCOME):
             self._nodes.pop(endpoint, None)
         elif endpoint in self._nodes:

@@ -80,7 +80,7 @@ class NodeState(NodeContext):
 
     def recorded_settings(self) -> dict[str, Any]:
         """Return the settings and the cluster version, for a manager that has lost its state."""
-        return self.settings.to_wire() | cluster_version.as_settings(self.cluster_version)
+        return self.settings.to_wire() | {cluster_version.SETTING: self.cluster_version}
 
     def load(self) -> Load:
         """Return the load that this node reports in its heartbeat."""

@@ -50,8 +50,8 @@ def scan_value(scan_id: int, mode: int, *, is_for_dump: bool = False, is_in_any_
 
 
 SCAN_WITH_POSITION: Final = Struct("<QQ")
-"""The value of a dump's SCAN that wants only the entries written after a position: its `scan_value`, and the position.
-It is sent from cluster version 8 on (SAFETY 49)."""
+"""The value of a dump's SCAN that wants only the entries written after a position: its `scan_value`, and the position
+(SAFETY 49)."""
 _SCAN_VALUE_BITS: Final = 64
 
 
@@ -110,11 +110,11 @@ class RangeLimit(NamedTuple):
 
 
 CONFINED: Final = 1
-"""The operand that a node gives to a user's SPACE and ROOM. It leaves out the figures of the whole node."""
+"""The operand that a node gives to a user's ROOM. It leaves out the figures of the whole node."""
 
 
 def is_confined(operands: Sequence[int] | None) -> bool:
-    """Return whether a SPACE or a ROOM may not be told the figures of the whole node."""
+    """Return whether a ROOM may not be told the figures of the whole node."""
     return any(operands or ())
 
 

@@ -1,14 +1,13 @@
-"""The results of the operations USAGE, SIZE, WAITERS, ROOM and SPACE, which monitoring tools and loads send.
+"""The results of the operations USAGE, SIZE, WAITERS and ROOM, which monitoring tools and loads send.
 
 USAGE names any shard of which the receiver is the primary, and an empty key. Its value is a `str` that lists up to
 `NAMESPACES_LIMIT` namespaces, separated by commas. It returns a `NodeUsage`, as an array.
 
 SIZE names a key and its shard. It returns the bytes that one replica uses for the key, in memory and on disk, or nil.
-WAITERS is sent like SIZE, from cluster version 8 on. It returns the number of clients that wait to take an item from
-the key. A client that has died counts until its subscription ends.
+WAITERS is sent like SIZE. It returns the number of clients that wait to take an item from the key.
+A client that has died counts until its subscription ends.
 
 ROOM names any shard of which the receiver is the primary, and any key of a namespace. It returns a `Room`, as an array.
-SPACE is sent like ROOM. It returns the bytes that the disk has left for writes, or nil without a WAL or to a user.
 
 None needs a lease, waits for a lock or ends idle mode. All may show uncommitted writes, and miss the writes of a
 transaction that has just committed.

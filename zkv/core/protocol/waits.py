@@ -20,7 +20,6 @@ from zkv.core.protocol.collections import READS, VERBS, read_call
 from zkv.core.protocol.groups import GROUP_NAME_BYTES
 from zkv.core.protocol.wire import Malformed
 from zkv.core.settings import MAX_KEY_BYTES
-from zkv.migrations import retired
 
 ITEM: Final = 0
 """`[id, ITEM, key]` fires with True when it is the client's turn to pop from the collection.
@@ -112,9 +111,7 @@ def _read_interest(row: Any, shards: int) -> list[Any]:
     types = list(map(type, details))
     if kind == ITEM and not types:
         return [name, ITEM, key]
-    if kind == KEY and types == [int, type(None)]:
-        if details[0] < 0:
-            raise Malformed(retired.NEGATIVE_VERSION)
+    if kind == KEY and types == [int, type(None)] and details[0] >= 0:
         return [name, KEY, key, *details]
     if kind == ITEM and types == [bytes, bool, int]:
         wait = GroupWait(*details)

@@ -129,9 +129,9 @@ class Agent:
         self._store_request_id = 0
         """The number of that manager's request."""
 
-    def run(self, version: str) -> None:
+    def run(self) -> None:
         self._loop.on_signals((signal.SIGTERM, signal.SIGINT, signal.SIGHUP), self._on_signal)
-        self._pipes.send("hello", version=version)
+        self._pipes.send("hello", version=VERSION)
         self._poll()
         try:
             while self._pipes.is_open and (self._processes or not self._is_stopping):
@@ -351,12 +351,12 @@ def _slurm_address(node: str) -> str:
     return found[1] if found else node
 
 
-def main(version: str = VERSION) -> None:
-    """Run the agent until its launcher disconnects. It announces `version`."""
+def main() -> None:
+    """Run the agent until its launcher disconnects."""
     import_now(FOR_AGENTS)
     os.umask(0o077)
     try:
-        Agent().run(version)
+        Agent().run()
     except OSError as error:
         sys.exit(f"{error.filename or socket.gethostname()}: {error.strerror}")
     except ZkvError as error:

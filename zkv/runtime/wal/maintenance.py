@@ -263,7 +263,6 @@ class Maintenance:
             room.is_short,
             room.backfill_bytes,
             room.delays_deletes and self.compactor.is_awaited,
-            room.write_bytes,
         )
         if fields != self._report:  # this runs before every reply, and the fields rarely change
             self._report = DiskReport(*fields)

@@ -6,10 +6,12 @@ import random
 from itertools import count
 from typing import Any, NamedTuple
 
+from zkv import __version__
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.client.results import Failure
+from zkv.core.cluster_version import MANAGER_RELEASE
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.shardmap import UP, Member, Shard, ShardMap, shard_of
@@ -71,7 +73,8 @@ class ClientHarness:
             self.send_map(map_of(s, t))
 
     def welcome(self, map_version: int = 0) -> None:
-        self.step(MANAGER, wire.encode(wire.WELCOME, CLUSTER, 1, 0, map_version, [{}, "tcp://m:1", "tcp://m:2", 1, 0]))
+        body = [{MANAGER_RELEASE: __version__}, "tcp://m:1", "tcp://m:2", 1, 0]
+        self.step(MANAGER, wire.encode(wire.WELCOME, CLUSTER, 1, 0, map_version, body))
 
     def send_map(self, shard_map: ShardMap) -> None:
         self.step(MANAGER, wire.encode(wire.MAP, CLUSTER, 1, 0, shard_map.version, shard_map.to_wire()))

@@ -9,8 +9,8 @@ from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import Admin, AdminReply, encode, read
 
 
-def welcome(harness, version):
-    settings = {cluster_version.SETTING: version, cluster_version.MANAGER_RELEASE: __version__}
+def welcome(harness):
+    settings = {cluster_version.SETTING: cluster_version.CURRENT, cluster_version.MANAGER_RELEASE: __version__}
     harness.step(MANAGER, wire.encode(wire.WELCOME, CLUSTER, 1, 0, 1, [settings, "tcp://m:1", "tcp://m:2", 1, 0]))
 
 
@@ -32,26 +32,26 @@ def take_sent(harness):
 
 def test_unconfirmed_announcement_is_repeated_for_the_next_manager():
     harness = ClientHarness()
-    welcome(harness, 8)
+    welcome(harness)
     announce(harness, 1, 2)
     assert take_sent(harness) == [1, 2]
     harness.step(MANAGER, encode(AdminReply(ok=True, result={"request": 1}), CLUSTER, 1, 0, 1))
-    welcome(harness, 8)
+    welcome(harness)
     assert take_sent(harness) == [2]
 
 
-def test_flush_is_announced_only_from_version_8_on_even_if_the_client_connected_earlier():
+def test_client_that_has_started_from_a_node_greets_the_manager_before_it_announces_a_flush():
     harness = ClientHarness()
-    welcome(harness, 7)
-    for request, version, expected in (1, 7, ["hello"]), (2, 8, ["hello", 2]):
-        harness.wait(1000)
-        announce(harness, request)
-        welcome(harness, version)
-        assert take_sent(harness) == expected
+    harness.core.liveness.on_first_map_from_node()
+    harness.wait(1000)
+    take_sent(harness)
+    announce(harness, 1)
+    welcome(harness)
+    assert take_sent(harness) == ["hello", 1]
 
 
 def test_silent_manager_gets_a_bounded_number_of_announcements():
     harness = ClientHarness()
-    welcome(harness, 8)
+    welcome(harness)
     announce(harness, *range(1000))
     assert take_sent(harness) == [*range(UNCONFIRMED_FLUSHES), "hello"]

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from tests.unit.core.frames import BODIES
 from tests.unit.core.manager.harness import CLUSTER, ManagerHarness, boot_of
+from zkv import __version__
 from zkv.core.manager.effects import Send
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import MAX_COUNT, Load
@@ -104,7 +105,7 @@ def test_refusal_does_not_echo_a_long_request(formed: ManagerHarness) -> None:
 
 def test_repeated_map_requests_are_rate_limited() -> None:
     harness = ManagerHarness()
-    for kind in (wire.HELLO, wire.MAP_PULL):
-        requests = [(b"q", wire.encode(kind, 0, 2**40 + kind, 0, 0, None))]
+    for kind, body in (wire.HELLO, {"release": __version__}), (wire.MAP_PULL, None):
+        requests = [(b"q", wire.encode(kind, 0, 2**40 + kind, 0, 0, body))]
         effects = [effect for _ in range(100) for effect in harness.step(requests) if isinstance(effect, Send)]
         assert sum(effect.frame[wire.KIND_OFFSET] == wire.MAP for effect in effects) == 3

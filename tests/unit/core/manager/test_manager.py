@@ -15,14 +15,13 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Load
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
-from zkv.migrations import release_0_7
 
 
 def test_cluster_forms_when_all_nodes_have_joined() -> None:
     harness = ManagerHarness("ABC", join=False)
     (welcome, body), (kind, empty) = harness.join("A")
     assert welcome == wire.WELCOME
-    versions = {"cluster_version": 0, "manager_release": __version__, **release_0_7.SETTINGS}
+    versions = {"cluster_version": 0, "manager_release": __version__}
     assert body == [harness.settings.resolved().to_wire() | versions, "tcp://h:1", "tcp://h:2", 1, int(harness.now_ms)]
     assert kind == wire.MAP
     assert ShardMap.from_wire(empty) == ShardMap.empty(CLUSTER)

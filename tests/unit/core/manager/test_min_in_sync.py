@@ -87,7 +87,7 @@ def test_1_in_the_pages_of_0_7_is_no_choice(stored, chosen):
 
 @pytest.mark.parametrize(("version", "recorded", "chosen"), [(7, 1, 0), (7, 3, 3), (8, 1, 1), (8, 2, 0)])
 def test_choice_is_recovered_from_the_settings_of_a_node(version, recorded, chosen):
-    settings = ClusterSettings(min_in_sync=recorded).to_wire() | cluster_version.as_settings(version)
+    settings = ClusterSettings(min_in_sync=recorded).to_wire() | {cluster_version.SETTING: version}
     assert cluster_version.chosen_settings(settings).min_in_sync == chosen
 
 

@@ -6,7 +6,7 @@ from zkv import __version__
 from zkv.core.endpoints import LOCAL_NODES
 from zkv.core.mapsync.leader_discovery import POLL_MS, PREFERENCE_MS, LeaderDiscovery, managers_of
 from zkv.core.protocol import wire
-from zkv.core.protocol.messages import ClientHello, HelloAck, Introduction, Leader, Welcome, encode
+from zkv.core.protocol.messages import ClientHello, Introduction, Leader, Welcome, encode
 
 MANAGER, NODE, OTHER = "tcp://manager:1", "tcp://node:2", "tcp://other:3"
 OURS, FOREIGN = 7, 8
@@ -52,10 +52,10 @@ def test_client_with_a_map_ignores_a_node_of_another_cluster_and_its_managers():
     assert OTHER not in leaders.known
 
 
-def test_node_of_the_previous_release_gets_only_hellos_and_is_passed_over():
+def test_node_without_a_map_gets_only_hellos_and_is_passed_over():
     leaders = searching(NODE, OTHER, MANAGER)
     for node in (NODE, OTHER):
-        assert not leaders.receive(node, encode(HelloAck(None, 0, "old"), OURS, 5, 0, 1), 1.0)
+        assert not leaders.receive(node, encode(Introduction([], {}), OURS, 5, 0, 1), 1.0)
     assert (leaders.current, leaders.map_sources) == (MANAGER, [MANAGER])
     leaders.receive(MANAGER, encode(Leader(False, [MANAGER]), OURS, 1, 99, 0), 2.0)
     kinds = {endpoint: frame[wire.KIND_OFFSET] for endpoint, frame in leaders.requests(PREFERENCE_MS, HELLO)}

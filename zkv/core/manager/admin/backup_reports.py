@@ -17,8 +17,6 @@ from zkv.core.manager.event_log import EventLog
 
 SCHEDULES_KEPT: Final = 16
 """Maximum number of schedules. A further one replaces the one that has been silent for longest."""
-_NO_LIMIT: Final = 2**31 - 1
-"""Protected backups have no limit, but a client of cluster version 7 reads one from the status."""
 STORE_EVERY_MS: Final = 30_000
 """A schedule with a shorter interval has only one good backup in each such period stored. It is less than the grace."""
 MIN_GRACE_S: Final = 60.0
@@ -123,7 +121,6 @@ def _describe(entry: StoredBackup, cluster_ms: int) -> dict[str, Any]:
         "error": report.error or None,
         "overdue": report.every_s is not None and waited_s > _allowed_age_s(report.every_s, duration_s),
         "protected": report.protected,
-        "protected_limit": _NO_LIMIT,
         "newest_protected": report.newest_protected or None,
         "foreign": report.foreign,
     }

@@ -66,7 +66,7 @@ def describe_remedy(full: Mapping[str, Any]) -> str:
         remedy = f"work off the jobs of {full['largest_key']}, use several queues"
     elif full["cause"] == "key":
         remedy = f"shrink or delete the key {full['largest_key']}, split it into several keys"
-    elif full.get("is_only_shard"):  # a manager of the last release does not send this field
+    elif full["is_only_shard"]:
         return f"delete keys, or {RAISE_LIMIT}; {ONE_SHARD}"
     else:
         remedy = f"delete keys of shard {full['heavy_shard']}, spread its tuple keys over more partitions"

@@ -8,13 +8,23 @@ meets such a member while it starts, it also leaves the map unchanged, so that t
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 from zkv import __version__
-from zkv.core.cluster_version import CURRENT, PREVIOUS, UNKNOWN, UPGRADE_STEP, of_release, release_of
+from zkv.core.cluster_version import (
+    CURRENT,
+    PREVIOUS,
+    UNKNOWN,
+    UPGRADE_STEP,
+    of_release,
+    release_of,
+    supported_or_unknown,
+)
 from zkv.core.manager.event_log import EventLog, join_names
 from zkv.core.manager.membership.admission import FrameRefused
 from zkv.core.protocol import wire
+from zkv.core.protocol.messages import ClientHello, read
 from zkv.core.shardmap import DEAD, UP, Member
 
 OUTDATED_SILENCE_MS: Final = 10_000.0
@@ -25,8 +35,8 @@ class Releases:
     """The cluster version, and the releases of the members. Times are on the manager's awake clock."""
 
     def __init__(self, version: int, log: EventLog) -> None:
-        self.version = version
-        self._stored_version = version
+        self.version = supported_or_unknown(version)
+        self._stored_version = self.version
         self._log = log
         self._releases: dict[int, str | None] = {}
         """By boot id, what a member has announced. This is not stored, because members repeat it."""
@@ -57,7 +67,7 @@ class Releases:
         return of_release(release) < max(self.version, PREVIOUS)
 
     def _describe_refusal(self, who: str, release: str | None) -> str:
-        runs = f"{who} runs zkv {release}" if release else f"{who} runs an early release of zkv"
+        runs = _describe_release(who, release)
         if self.version == UNKNOWN:
             return f"{runs}, which cannot work with a manager of zkv {__version__}: {UPGRADE_STEP}"
         return f"{runs}, but the cluster has version {self.version}: start the node with zkv {release_of(CURRENT)}"
@@ -70,7 +80,7 @@ class Releases:
 
     def restore(self, remembered: int) -> None:
         """Take a version that an earlier manager has set, in case this manager's state was lost or is stale."""
-        self.version = max(self.version, min(remembered, CURRENT))
+        self.version = max(self.version, min(supported_or_unknown(remembered), CURRENT))
 
     def advance(self, members: Mapping[int, Member]) -> None:
         """Raise the version as far as the members allow. Call this only if the map is known to list them all."""
@@ -146,11 +156,25 @@ class Releases:
         }
 
 
-def check_client_release(release: str) -> None:
-    """Raise `FrameRefused` if a client of this release is too old for this manager."""
+def _describe_release(who: str, release: str | None) -> str:
+    return f"{who} runs zkv {release}" if release else f"{who} runs an old release of zkv"
+
+
+def is_announcement(hello: bytes) -> bool:
+    """Return whether a HELLO comes from a node, and not from a client."""
+    with suppress(*wire.UNPARSABLE):
+        return type(wire.decode_body(hello)) is list
+    return False
+
+
+def check_client_hello(hello: bytes) -> None:
+    """Raise `FrameRefused` if a client is too old for this manager. So is every client that states no release."""
+    release = None
+    with suppress(*wire.UNPARSABLE):
+        release = read(ClientHello, hello).release
     if of_release(release) < PREVIOUS:
         raise FrameRefused(
             wire.UNSUPPORTED,
-            f"this client runs zkv {release}, but the cluster needs zkv {release_of(PREVIOUS)} or later: "
-            "upgrade zkv in the client's environment",
+            f"{_describe_release('this client', release)}, but the cluster needs zkv {release_of(PREVIOUS)} or later: "
+            "upgrade zkv in the client's environment, and restart the program",
         )

@@ -19,13 +19,15 @@ from typing import Final, NamedTuple
 from zkv import __version__
 from zkv.core.manager.effects import Effect, Persist, Send, StoredState
 from zkv.core.manager.manager import Manager
+from zkv.core.manager.membership.admission import FrameRefused
+from zkv.core.manager.membership.releases import check_client_hello, is_announcement
 from zkv.core.manager.state.election import Election, StoreRead, StoreReply, Swap
 from zkv.core.manager.state.pages import StatePages
 from zkv.core.mapsync.leader_discovery import POLL_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.access import Rejections, protocol_refusal
 from zkv.core.protocol.addresses import ClientRoute
-from zkv.core.protocol.messages import Leader, Version, encode
+from zkv.core.protocol.messages import Leader, Refused, Version, encode
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, ShardMap
 from zkv.core.transport.token_bucket import TokenBuckets
@@ -187,8 +189,7 @@ class Leadership:
                 if not leads:
                     self._record_leader_request(header.sender, now_ms)
             elif header.kind == wire.HELLO and self._may_send_map(route, now_ms):
-                start = wire.encode_header(wire.MAP, map.cluster, self._boot, header.sender, map.version)
-                replies[route, wire.MAP] = start + wire.pack(map.to_wire())
+                replies[route, wire.MAP] = self._map_or_refusal(header.sender, frame)
         return [Send(route, frame) for (route, _), frame in replies.items()]
 
     def _may_send_map(self, route: bytes, now_ms: float) -> bool:
@@ -198,6 +199,16 @@ class Leadership:
         if not self._map.version:
             return False
         return self._map_limiter.take(route, now_ms)
+
+    def _map_or_refusal(self, client: int, hello: bytes) -> bytes:
+        """Return the last known map, or the refusal that a leader would send to a client that is too old."""
+        map = self._map
+        try:
+            if not is_announcement(hello):
+                check_client_hello(hello)
+        except FrameRefused as refusal:
+            return encode(Refused.of_message(refusal.code, refusal.text), map.cluster, self._boot, client, 0)
+        return wire.encode_header(wire.MAP, map.cluster, self._boot, client, map.version) + wire.pack(map.to_wire())
 
     def _leader_frame(self, target: int, *, leads: bool) -> bytes:
         message = Leader(leads, self.election.head.managers, self.election.trouble[: wire.REASON_CHARS])

@@ -191,11 +191,11 @@ def _declare(declaration: Declaration, names: str) -> dict[int, Declaration]:
 
 
 DECLARATIONS: Final[dict[int, Declaration]] = {
-    **_declare(_keys, "GET GET_ANY GET_STALE CACHED_GET CACHED_EXISTS EXISTS TTL KIND AWAIT HOLD"),
+    **_declare(_keys, "GET GET_ANY GET_STALE CACHED_GET CACHED_EXISTS EXISTS TTL KIND HOLD"),
     **_declare(_written_keys, "PUT PUT_IF_ABSENT PUT_IF_PRESENT PUT_IF_VERSION PUT_KEEPING_TTL GETSET APPEND"),
     **_declare(_written_keys, "PUT_VALUE PUT_VALUE_IF_PRESENT DELETE DELETE_IF_VERSION TOUCH RENEW"),
     **_declare(_written_keys, "INCR INCR_WITH_TTL INCR_IF_PRESENT INCR_INTEGER INCR_DECIMAL"),
-    **_declare(_room, "ROOM SPACE"),
+    **_declare(_room, "ROOM"),
     **_declare(_calls, "COLLECTION EVALUATE DRAFT SERIES READ_SERIES REPLACE"),
     **_declare(_ranges, "RANGE"),
     **_declare(_sizes, "SIZE WAITERS"),

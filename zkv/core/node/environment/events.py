@@ -29,8 +29,6 @@ class DiskReport(NamedTuple):
     """As in `zkv.core.disk_room.Room`."""
     awaits_compaction: bool = False
     """Whether even deletes must wait for the room that compaction is making."""
-    write_bytes: int | None = None
-    """How much can be written before the disk is full."""
 
 
 class Logged(NamedTuple):

@@ -25,7 +25,6 @@ from zkv.core.protocol.messages import SYSTEM
 from zkv.core.protocol.wire import Malformed
 from zkv.core.settings import MAX_KEY_BYTES, ClusterSettings
 from zkv.core.shardmap import shard_of, shards_of
-from zkv.migrations import retired
 
 OPS_LIMIT: Final = 16_384
 """Maximum number of operations in a request."""
@@ -33,7 +32,7 @@ PAGES_LIMIT: Final = 64
 """Maximum number of SCAN or SURVEY operations in a request."""
 ALWAYS_STORABLE: Final = frozenset((bytes, str, int, float, bool))
 """The types of the values in which `check_values` finds no fault."""
-_INVALID_SHARD: Final = "invalid shard: it does not exist, or the first key does not hash to it"
+_INVALID_SHARD: Final = "invalid shard: it does not exist, or a key does not hash to it"
 
 
 def kind_of(request: ClientRequest) -> operations.Kind:
@@ -49,7 +48,7 @@ def kind_of(request: ClientRequest) -> operations.Kind:
         return operations.TABLE[op].kind
     if type(op) is bytes and set(op) <= operations.EVALUATIONS.keys():
         return "key"
-    raise Malformed(f"operation {op!r} is unknown or cannot be combined with others")
+    raise Malformed(f"operation {op!r} is unknown or cannot be combined with others; an old client needs an upgrade")
 
 
 def check_routing(settings: ClusterSettings, request: ClientRequest) -> None:
@@ -57,7 +56,6 @@ def check_routing(settings: ClusterSettings, request: ClientRequest) -> None:
     # The first key shows whether the client hashes as nodes do. Checking all keys would cost more than the execution.
     count = settings.shards
     if max(request.distinct_shards) >= count or shard_of(request.keys[0], count) != request.shards[0]:
-        check_tagged_keys(settings, request)  # for its more helpful error
         raise Malformed(_INVALID_SHARD)
 
 
@@ -68,7 +66,7 @@ def check_tagged_keys(settings: ClusterSettings, request: ClientRequest) -> None
     all other keys correctly.
     """
     if any_tagged(request.keys) and shards_of(request.keys, settings.shards) != list(request.shards):
-        raise Malformed(retired.MISROUTED_KEYS)
+        raise Malformed(_INVALID_SHARD)
 
 
 def check_all_shards(settings: ClusterSettings, request: ClientRequest) -> None:

@@ -110,8 +110,7 @@ class Intake:
         """Return whether to follow the manager that has sent a frame. Its WELCOME shows whether it is too old."""
         if header.kind == wire.WELCOME:
             settings = read(Welcome, frame).settings
-            has_formed = header.map_version != 0
-            refusal = cluster_version.manager_refusal(settings, self.state.cluster_version, has_formed=has_formed)
+            refusal = cluster_version.manager_refusal(settings, self.state.cluster_version)
             self._refused_manager = header.sender if refusal else None
             if refusal:
                 self.map_sync.manager_link.on_refused(wire.UNSUPPORTED, refusal, self.state.now_ms)

@@ -44,8 +44,6 @@ class WalBuffer:
         """When `disk.refuses_writes` last became true."""
         self.backfill_bytes: int | None = None
         """The room that the disk has for backfills, or None if there is plenty."""
-        self.write_bytes: int | None = None
-        """The room that it has for the writes of clients, or None without a disk."""
         self.is_compaction_behind = False
         """Whether batches and large requests wait for the compaction of the WAL."""
         self.appends = 0

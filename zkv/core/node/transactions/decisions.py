@@ -21,9 +21,9 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.steps import COMMITTED, PREPARED, Intent
 
 
-def may_finish_record(record: OpenTransaction) -> bool:
-    """Return whether FINISH may delete a record. One that is not committed still holds its writes (SAFETY 46)."""
-    return record.intent.state == COMMITTED
+def may_finish(own: OpenTransaction, shard: int) -> bool:
+    """Return whether FINISH applies to `own`. It never does to a record, which holds the decision (SAFETY 46)."""
+    return own.intent.home != shard
 
 
 def may_discard(own: OpenTransaction) -> bool:
@@ -74,14 +74,13 @@ class Decisions:
         return self.writes.apply(writer, shard, [*own.intent.rows, record], self.writes.next_version(shard))
 
     def finish(self, writer: Writer, shard: int, key: bytes) -> int | None:
-        """Apply and delete an intent, or delete a committed record. Return the version of the first write, if any."""
+        """Apply and delete an intent. Return the version of the first write, if any."""
         own = self._locks.find(shard, key)
         if own is None:  # it is already finished, usually at the request of the home
             return self._locks.finished.first_version(shard, key)
-        if own.intent.home != shard:
-            self.unreported[shard, key] = own.intent.home
-        elif not may_finish_record(own):
+        if not may_finish(own, shard):
             return None
+        self.unreported[shard, key] = own.intent.home
         room.evict_for_committed(self.memory, key)
         version = self.writes.next_version(shard)
         self.writes.apply(writer, shard, [*own.intent.rows, (key, None, 0)], version)

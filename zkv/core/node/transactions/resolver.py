@@ -201,7 +201,7 @@ class Resolver:
             self.state.counters["transactions aborted by nodes"] += 1
             self.decisions.discard(RESOLVER, shard, key)
         elif record.is_finished:
-            self.decisions.finish(RESOLVER, shard, key)
+            self.decisions.delete_records(shard, [key])
         elif self._may_announce(shard, key):
             _, transaction = split_internal(key)
             for participant in sorted(set(record.intent.participants) - record.finished):

@@ -31,7 +31,6 @@ class DiskHealth:
         trouble = report.trouble
         wal.record_synced(report.synced_appends)
         wal.backfill_bytes = report.backfill_bytes
-        wal.write_bytes = report.write_bytes
         if trouble == FAILED and wal.disk.trouble != FAILED:
             state.storage.overflow.forget_locations()  # the segments may be lost, so no value in memory may be spilled
         has_gaps = trouble in NOT_DURABLE

@@ -163,7 +163,7 @@ class Request(NamedTuple):
     shards: U16s
     keys: Keys
     values: Items | None
-    ack: Annotated[int, number_up_to(wire.WATCH_IDLE_POLL)]
+    ack: Annotated[int, number_up_to(wire.ACK_PRIMARY)]
     """When a write is acknowledged (`wire.ACK_DEFAULT`). For a WATCH, see `fields.is_immediate_watch`."""
     operands: U64s | None
     """A number for each operation. `fields` lists its meanings."""
@@ -219,7 +219,7 @@ class WatchEvents(NamedTuple):
 
 
 ANNOUNCE_FLUSH: Final = "announce-flush"
-"""The verb with which a client tells the manager that a flush begins, from cluster version 8 on."""
+"""The verb with which a client tells the manager that a flush begins."""
 
 
 @body_of(wire.ADMIN)

@@ -125,8 +125,6 @@ class Join(NamedTuple):
     host: Text | None = None
     version: ShortText | None = None
     """The release of zkv that the node runs. A node that states none is refused."""
-    features: Texts | None = None
-    """Filled in and read only through `zkv.migrations`."""
     restored: Flag | None = None
     """Whether the recovered data is known to come from a backup."""
     sent_ms: Real | None = None

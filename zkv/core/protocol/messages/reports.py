@@ -106,7 +106,7 @@ class Announcement(NamedTuple):
 
     version: ShortText
     features: Texts
-    """This field and `enabled` are filled in and read only through `zkv.migrations`."""
+    """This field and `enabled` are unused. They keep the places of the later fields."""
     disk_error: ShortText
     """The problem with the node's disk: "full", "failed" or "rewriting", or "" if there is none."""
     enabled: Texts

@@ -90,6 +90,7 @@ def test_placement_file_determines_the_replicas():
 
 
 @pytest.mark.parametrize("changes", [{"replicas": 3}, {"replicas": 1}, {"min_in_sync": 2}])
-def test_change_is_refused_during_an_upgrade(changes):
-    harness = ManagerHarness(replicas=2, release="0.7.0")
-    harness.refusal("set", **changes)
+def test_change_is_accepted_during_an_upgrade(changes):
+    harness = ManagerHarness(replicas=2, release="0.8.0")
+    harness.admin("set", **changes)
+    assert changes.items() <= harness.disk.settings.to_wire().items()

@@ -114,7 +114,7 @@ def test_shard_that_the_placement_file_keeps_below_min_in_sync_is_not_healthy():
 
 
 def test_rolling_upgrade_has_no_stall():
-    harness = ManagerHarness(working=True, release="0.7.0")
+    harness = ManagerHarness(working=True, release="0.8.0")
     for name in "ABC":
         harness.run(2 * STALL_MS)
         harness.report_dead(name)

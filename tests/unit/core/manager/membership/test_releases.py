@@ -24,12 +24,10 @@ from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import CODECS, Announcement, Join, read
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member, Shard, ShardMap
-from zkv.migrations import release_0_7
 from zkv.text.cluster import status_text
 
-LAST = "0.7.0"
-TOO_OLD = "0.6.0"
-ALL = list(release_0_7.FEATURES)
+LAST = "0.8.0"
+TOO_OLD = "0.7.0"
 
 
 def upgrade(harness, name):
@@ -39,12 +37,12 @@ def upgrade(harness, name):
 
 
 def announce(harness, name, release=__version__, **fields):
-    announcement = Announcement(release, ALL, "", [])._replace(**fields)
+    announcement = Announcement(release, [], "", [])._replace(**fields)
     return harness.request(wire.HELLO, name, CODECS[Announcement].encode(announcement))
 
 
 def welcome_settings(harness):
-    return dict(harness.request(wire.HELLO, "F", None, cluster=0))[wire.WELCOME][0]
+    return dict(harness.request(wire.HELLO, "F", {"release": __version__}, cluster=0))[wire.WELCOME][0]
 
 
 def refusal_in(replies):
@@ -70,7 +68,7 @@ def test_current_version_is_that_of_this_release():
 
 @pytest.mark.parametrize(
     ("release", "version"),
-    [(None, 0), ("x", 0), ("0.6.3", 6), ("0.7.0", 7), ("0.8.0.dev1", 8), ("0.10.0", 8), ("1.0", 8)],
+    [(None, 0), ("x", 0), ("0.7.3", 7), ("0.8.0", 8), ("0.9.0.dev1", 9), ("0.10.0", 9), ("1.0", 9)],
 )
 def test_release_supports_the_version_of_its_number(release, version):
     assert cluster_version.of_release(release) == version
@@ -95,7 +93,7 @@ def test_version_rises_when_the_last_node_is_upgraded():
     status = harness.manager.status()
     assert releases(harness) == {"A": __version__, "B": __version__, "C": LAST}
     assert (status["cluster_version"], status["held_back_by"]) == (PREVIOUS, ["C"])
-    assert re.search(r"cluster version 7\b.*\bC\b", status_text(status))
+    assert re.search(r"cluster version 8\b.*\bC\b", status_text(status))
     assert harness.disk.cluster_version == cluster_version.in_settings(welcome_settings(harness)) == PREVIOUS
     harness.working = False
     upgrade(harness, "C")
@@ -148,7 +146,7 @@ def test_missing_old_node_holds_the_version_back_until_the_operator_forgets_it()
 def test_old_node_is_refused_after_the_version_has_risen_and_the_manager_has_restarted():
     harness = ManagerHarness()
     harness.start_manager(2)
-    assert refusal_in(harness.join("D", release=LAST)).endswith("start the node with zkv 0.8")
+    assert refusal_in(harness.join("D", release=LAST)).endswith("start the node with zkv 0.9")
     assert boot_of("D") not in harness.manager.roster.members
 
 
@@ -160,13 +158,15 @@ def test_node_before_the_previous_release_cannot_join(release):
 
 
 @pytest.mark.parametrize(
-    ("remembered", "expected"), [({"cluster_version": CURRENT}, CURRENT), ({"enabled": ALL}, PREVIOUS)]
+    ("remembered", "expected"),
+    [(CURRENT, CURRENT), (PREVIOUS, PREVIOUS), (PREVIOUS - 1, UNKNOWN)],
+    ids=["current", "previous", "older"],
 )
 def test_forgotten_version_is_restored_from_one_member(remembered, expected):
     harness = ManagerHarness()
     harness.disk = replace(harness.disk, cluster_version=UNKNOWN)
     harness.start_manager(2)
-    announce(harness, "A", **remembered)
+    announce(harness, "A", cluster_version=remembered)
     assert harness.disk.cluster_version == expected
 
 
@@ -175,7 +175,7 @@ def test_manager_without_a_state_adopts_the_version_with_the_map():
     shard_map = harness.manager.map
     harness.disk = None
     harness.manager = manager = type(harness.manager)(harness.settings, 2, "", "", None, CLUSTER + 1, harness.now_ms)
-    settings = harness.settings.to_wire() | cluster_version.as_settings(CURRENT)
+    settings = harness.settings.to_wire() | {cluster_version.SETTING: CURRENT}
     join = {"name": "A", "endpoint": "tcp://A:1", "version": __version__, "settings": settings}
     for kind, body in (wire.JOIN, join), (wire.MAP, shard_map.to_wire()):
         frame = wire.encode(kind, CLUSTER, boot_of("A"), 0, shard_map.version, body)
@@ -183,9 +183,10 @@ def test_manager_without_a_state_adopts_the_version_with_the_map():
     assert (effects[0].created.map, effects[0].created.cluster_version) == (shard_map, CURRENT)
 
 
-def test_manager_that_meets_a_member_that_is_too_old_changes_nothing_while_it_runs():
+@pytest.mark.parametrize("stored", [UNKNOWN, PREVIOUS - 1])
+def test_manager_that_meets_a_member_that_is_too_old_changes_nothing_while_it_runs(stored):
     harness = ManagerHarness(on_loss="reset")
-    before = harness.disk = replace(harness.disk, cluster_version=UNKNOWN)
+    before = harness.disk = replace(harness.disk, cluster_version=stored)
     harness.start_manager(2)
     harness.run(1000)  # heartbeats can arrive before the first announcement
     for _ in range(30):
@@ -193,12 +194,12 @@ def test_manager_that_meets_a_member_that_is_too_old_changes_nothing_while_it_ru
         announce(harness, "B", LAST)
         assert UPGRADE_STEP in refusal_in(announce(harness, "C", TOO_OLD))
         harness.run(1000)
-    assert (harness.disk.map, harness.disk.cluster_version) == (before.map, UNKNOWN)
+    assert (harness.disk.map, harness.disk.cluster_version) == (before.map, stored)
     assert UPGRADE_STEP in harness.manager.status()["recovery"]
     assert harness.manager.status()["has_outdated_nodes"]
     assert [event.data["node"] for event in harness.events_of("protocol")] == ["C"]
     harness.sent.clear()
-    harness.step([(b"client", wire.encode(wire.HELLO, 0, 99, 0, 0, None))])
+    harness.step([(b"client", wire.encode(wire.HELLO, 0, 99, 0, 0, {"release": __version__}))])
     assert UPGRADE_STEP in refusal_in([(header.kind, body) for _, header, body in harness.sent])
 
     harness.heartbeating.discard("C")
@@ -216,18 +217,21 @@ def test_restarted_manager_learns_releases_from_hello():
     assert releases(harness) == {"A": "9.1", "B": None, "C": None}
 
 
-@pytest.mark.parametrize("body", [None, 1234.5, {"release": LAST}, {"release": __version__}, {"release": "0.9.0"}])
-def test_client_of_the_previous_release_or_later_is_welcomed_with_all_features(body):
+@pytest.mark.parametrize("body", [{"release": LAST}, {"release": __version__}, {"release": "0.10.0"}])
+def test_client_of_the_previous_release_or_later_is_welcomed(body):
     settings = dict(ManagerHarness().request(wire.HELLO, "F", body, cluster=0))[wire.WELCOME][0]
-    assert settings["features"].split(",") == ALL
+    assert cluster_version.manager_refusal(settings) is None
 
 
-def test_client_that_states_too_old_a_release_is_refused():
-    assert TOO_OLD in refusal_in(ManagerHarness().request(wire.HELLO, "F", {"release": TOO_OLD}, cluster=0))
+@pytest.mark.parametrize("body", [None, 1234.5, {}, {"release": 8}, {"release": TOO_OLD}])
+def test_client_that_states_no_release_or_too_old_a_one_is_refused_with_the_step_to_take(body):
+    assert "upgrade zkv in the client's" in refusal_in(ManagerHarness().request(wire.HELLO, "F", body, cluster=0))
 
 
-@pytest.mark.parametrize(("version", "features"), [(UNKNOWN, []), (PREVIOUS, ALL), (CURRENT, ["cluster-version-8"])])
-def test_state_names_a_feature_that_the_previous_release_lacks_only_once_the_version_has_risen(version, features):
+@pytest.mark.parametrize(
+    ("version", "features"), [(UNKNOWN, []), (8, ["cluster-version-8"]), (9, ["cluster-version-9"])]
+)
+def test_state_with_a_version_names_a_feature_that_releases_without_versions_refuse(version, features):
     pages = StatePages({}).write([Persist(None, replace(ManagerHarness().disk, cluster_version=version))])
     page = wire.unpack(zlib.decompress(pages["cluster"]))
     assert (page["format"], page["features"]) == (8, features)
@@ -236,7 +240,7 @@ def test_state_names_a_feature_that_the_previous_release_lacks_only_once_the_ver
 
 def test_state_with_a_later_version_is_refused():
     stored = replace(ManagerHarness().disk, cluster_version=CURRENT + 1)
-    with pytest.raises(UsageError, match=r"zkv 0\.9"):
+    with pytest.raises(UsageError, match=r"zkv 0\.10"):
         StatePages(StatePages({}).write([Persist(None, stored)]))
 
 
@@ -247,7 +251,7 @@ def test_disk_trouble_degrades_the_status_until_it_ends(trouble, durability):
     harness.run(200)
     for reported, health, kept in ((trouble, "degraded", durability), ("", "healthy", "process")):
         for _ in range(2):
-            harness.request(wire.HELLO, "A", [__version__, ALL, reported, []])
+            harness.request(wire.HELLO, "A", [__version__, [], reported, []])
         status = harness.manager.status()
         node = status["nodes"][0]
         assert (status["health"], node["disk_trouble"], node["durability"]) == (health, reported, kept)
@@ -308,10 +312,13 @@ def test_client_fails_at_once_when_its_protocol_is_refused():
 # --- nodes and clients ------------------------------------------------------------------------------------------------
 
 NODE = 2**40
-OF_0_6 = {"features": ",".join(name for name in ALL if name != "open-flushes")}
-OF_0_7 = dict(release_0_7.SETTINGS)
-OF_0_7_RELEARNING = {"features": "", "features_undecided": True}
-OF_0_8 = {cluster_version.SETTING: CURRENT, cluster_version.MANAGER_RELEASE: __version__}
+OF_THIS = {cluster_version.SETTING: CURRENT, cluster_version.MANAGER_RELEASE: __version__}
+OF_LAST = {cluster_version.SETTING: PREVIOUS, cluster_version.MANAGER_RELEASE: LAST}
+SUPPORTED = [(OF_LAST, PREVIOUS), (OF_LAST | {cluster_version.SETTING: UNKNOWN}, UNKNOWN), (OF_THIS, CURRENT)]
+UNSUPPORTED = {
+    "no release": {"features": "users"},
+    "unfinished upgrade": OF_LAST | {cluster_version.SETTING: PREVIOUS - 1},
+}
 
 
 def welcome(entries, cluster=CLUSTER, manager=1):
@@ -325,36 +332,36 @@ def map_frame(version, manager):
     return wire.encode(wire.MAP, CLUSTER, manager, 0, version, shard_map.to_wire())
 
 
-@pytest.mark.parametrize(("entries", "version"), [(OF_0_7, PREVIOUS), (OF_0_7_RELEARNING, UNKNOWN), (OF_0_8, CURRENT)])
+@pytest.mark.parametrize(("entries", "version"), SUPPORTED)
 def test_node_learns_the_version_and_repeats_it_to_a_new_manager(entries, version):
     node = Node("a", NODE, "tcp://a:1")
     node.step([(MANAGER, welcome(entries)), (MANAGER, map_frame(1, 1))], 0.0)
     node.step([], 100.0)
-    sent = node.step([(MANAGER, welcome(OF_0_8 | {cluster_version.SETTING: UNKNOWN}, manager=2))], 1000.0)
+    sent = node.step([(MANAGER, welcome(OF_THIS | {cluster_version.SETTING: UNKNOWN}, manager=2))], 1000.0)
     sent += node.step([], 5000.0)
     join = next(read(Join, frame) for _, frame in sent if frame[wire.KIND_OFFSET] == wire.JOIN)
     assert node.state.cluster_version == cluster_version.in_settings(join.settings) == version
-    assert release_0_7.version_in(join.settings) == (version if version == PREVIOUS else UNKNOWN)
 
 
-def test_new_node_stops_when_it_meets_a_cluster_that_is_too_old():
+@pytest.mark.parametrize("name", UNSUPPORTED)
+def test_new_node_stops_when_it_meets_a_cluster_that_is_too_old(name):
     node = Node("a", NODE, "tcp://a:1")
-    node.step([(MANAGER, welcome(OF_0_6)), (MANAGER, map_frame(1, 1))], 0.0)
+    node.step([(MANAGER, welcome(UNSUPPORTED[name])), (MANAGER, map_frame(1, 1))], 0.0)
     assert UPGRADE_STEP in node.manager_link.rejected
     assert not node.state.map.version
 
 
 def test_member_ignores_a_manager_of_the_previous_release_once_the_version_has_risen():
     node = Node("a", NODE, "tcp://a:1")
-    node.step([(MANAGER, welcome(OF_0_8)), (MANAGER, map_frame(1, 1))], 0.0)
-    node.step([(MANAGER, welcome(OF_0_7, manager=2)), (MANAGER, map_frame(2, 2))], 1000.0)
+    node.step([(MANAGER, welcome(OF_THIS)), (MANAGER, map_frame(1, 1))], 0.0)
+    node.step([(MANAGER, welcome(OF_LAST, manager=2)), (MANAGER, map_frame(2, 2))], 1000.0)
     assert (node.state.map.version, node.manager_link.rejected) == (1, None)
-    assert "zkv 0.8" in node.manager_link.trouble
-    node.step([(MANAGER, welcome(OF_0_8, manager=3)), (MANAGER, map_frame(2, 3))], 2000.0)
+    assert "zkv 0.9" in node.manager_link.trouble
+    node.step([(MANAGER, welcome(OF_THIS, manager=3)), (MANAGER, map_frame(2, 3))], 2000.0)
     assert (node.state.map.version, node.manager_link.trouble) == (2, None)
 
 
-@pytest.mark.parametrize(("entries", "version"), [(OF_0_7, PREVIOUS), (OF_0_7_RELEARNING, UNKNOWN), (OF_0_8, CURRENT)])
+@pytest.mark.parametrize(("entries", "version"), SUPPORTED)
 def test_client_states_its_release_and_learns_the_version(entries, version):
     talk = ClientHarness(welcome=False)
     call = talk.put(S)
@@ -365,18 +372,26 @@ def test_client_states_its_release_and_learns_the_version(entries, version):
     assert talk.core.state.cluster_version == version
 
 
-def test_client_refuses_each_call_to_a_cluster_that_is_too_old_until_it_is_upgraded():
+def test_client_that_is_given_an_old_node_fails_with_the_step_to_take():
+    talk = ClientHarness(welcome=False)
+    call = talk.put(S)
+    talk.step(MANAGER, wire.encode(wire.HELLO_ACK, CLIENTS_CLUSTER, NODE, 0, 1, [{"release": __version__}, 5, "a"]))
+    assert UPGRADE_STEP in failure_of(call).text
+
+
+@pytest.mark.parametrize("name", UNSUPPORTED)
+def test_client_refuses_each_call_to_a_cluster_that_is_too_old_until_it_is_upgraded(name):
     talk = ClientHarness(welcome=False)
     shard_map = ClientHarness().core.map
     for _ in range(2):
         call = talk.put(S)
-        talk.step(MANAGER, welcome(OF_0_6, CLIENTS_CLUSTER))
+        talk.step(MANAGER, welcome(UNSUPPORTED[name], CLIENTS_CLUSTER))
         talk.send_map(shard_map)
         error = error_of(failure_of(call), "tcp://m:1")
         assert isinstance(error, Unsupported)
         assert UPGRADE_STEP in str(error)
         assert talk.requests() == []
     talk.put(S)
-    talk.step(MANAGER, welcome(OF_0_7, CLIENTS_CLUSTER))
+    talk.step(MANAGER, welcome(OF_LAST, CLIENTS_CLUSTER))
     talk.send_map(shard_map)
     assert talk.request().keys == [S]

@@ -7,6 +7,7 @@ import pytest
 from tests.support.wording import check_wording
 from tests.unit.core.manager.harness import CLUSTER, ManagerHarness, boot_of
 from tests.unit.core.manager.restarts import rejoin, replicas, restart, stopped
+from zkv import __version__
 from zkv.core.epochs import MINUTE_MS, ORIGIN_MS, RECENT_EPOCHS, RESTORE_STEP, first_map_version
 from zkv.core.manager.shards import disk_rejoin
 from zkv.core.protocol import wire
@@ -162,7 +163,7 @@ def test_incomplete_copies_wait_for_an_operator() -> None:
 
 def test_client_with_a_map_from_an_undone_history_is_not_asked_for_it() -> None:
     harness = stopped()
-    for kind, body in (wire.HELLO, [0.0]), (wire.MAP_PULL, []):
+    for kind, body in (wire.HELLO, {"release": __version__}), (wire.MAP_PULL, []):
         harness.step([(b"client", wire.encode(kind, CLUSTER, 99, 0, harness.manager.map.version + 5, body))])
     assert wire.MAP_PULL not in [header.kind for route, header, _ in harness.sent if route == b"client"]
 

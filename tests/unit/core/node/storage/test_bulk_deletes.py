@@ -23,7 +23,7 @@ def summary(store, rows):
         store.expiry.unpark(shard)
     return (
         [store.unpacked(shard) for shard in range(4)],
-        (store.bytes, store.positions, store.tombstone_bytes, store.old_jobs, store.key_counts.by_shard),
+        (store.bytes, store.positions, store.tombstone_bytes, store.key_counts.by_shard),
         (store.expiry.count, set(store.expiry.soonest()), store.ledger.accounts["a"].bytes),
         [store.dropped.newest(*row) for row in rows],
     )

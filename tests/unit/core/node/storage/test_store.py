@@ -248,25 +248,3 @@ def test_backfill_interleaved_with_writes_converges_to_primary(
     assert learner.tables == primary.tables
     check(learner)
     check(primary)
-
-
-def test_count_of_old_jobs_is_exact_however_keys_come_and_go() -> None:
-    rng, store = random.Random(1), Store(2)
-    jobs = ["zkv:queue:a:job:1", "zkv:queue:a:job:2", "zkv:queue:b:job:1"]
-    names = [*jobs, "zkv:queue:a:0", "a:job:1", b"bytes"]
-    for version in range(10, 10_000, 10):
-        shard, keys = rng.randrange(2), rng.choices(names, k=rng.choice((1, 4)))
-        versions, values = range(version, version + len(keys)), rng.choices(["v", None], k=len(keys))
-        match rng.randrange(8):
-            case 0:
-                store.clear(shard)
-                store.chores.finish()
-            case 1:
-                store.apply_chunk(shard, keys, versions, values, [0] * len(keys))
-            case 2 | 3:
-                for key in keys:
-                    store.drop_tombstone(shard, key, version_of(store.entry(shard, key)))
-            case _:
-                store.apply([shard] * len(keys), keys, versions, values)
-        counts = [len(table.keys() & jobs) for table in store.tables]
-        assert store.old_jobs == {shard: count for shard, count in enumerate(counts) if count}

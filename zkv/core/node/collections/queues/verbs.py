@@ -1,18 +1,17 @@
 """The verbs of a work queue (SAFETY 53). `job_lines` describes how its jobs are stored, and `claims` their lives.
 
-Nothing happens when a job becomes due. Each `take` moves the most urgent due jobs to READY, except those that were on
+Nothing happens when a job becomes due. Each take moves the most urgent due jobs to READY, except those that were on
 their last attempt: a due job in the line LAST is a dead letter. The due time of a job in READY is when it became ready.
 A stored job may have 0 there, which means that the time is unknown.
 
-The verbs whose names end with `_with_cause` or `_with_causes` append the cause of the last failure to each job. A cause
-never outlives its job, and never describes an earlier failure than the last, whichever verbs the workers use.
+Each job is returned with the cause of its last failure, which is empty if there is none. A cause never outlives its
+job, and never describes an earlier failure than the last.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
-from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple
 
@@ -53,7 +52,7 @@ MAX_PROBES: Final = 256
 
 Claims = Sequence[tuple[bytes, int]]
 Delivery = tuple[Any, ...]
-"""(id, claim, tries, value), and the cause if the verb returns causes."""
+"""(id, claim, tries, value, cause)."""
 
 
 class Loaded(NamedTuple):
@@ -62,8 +61,7 @@ class Loaded(NamedTuple):
     name: bytes
     job: Job
     value: Any
-    cause: tuple[bytes, ...]
-    """The cause of its last failure as the only item, or no item if the verb returns no causes."""
+    cause: bytes
 
 
 def _claimed(queue: Collection, name: bytes, claim: int) -> Job | None:
@@ -81,11 +79,11 @@ def _next_claim(queue: Collection) -> int:
     return queue.cursor
 
 
-def _load(queue: Collection, jobs: Sequence[tuple[bytes, Job]], with_causes: bool) -> list[Loaded]:
+def _load(queue: Collection, jobs: Sequence[tuple[bytes, Job]]) -> list[Loaded]:
     """Return the first jobs that fit into a page, and at least one."""
     suffixes = []
     for name, _ in jobs:
-        if with_causes and JOB_CAUSE + name in queue:
+        if JOB_CAUSE + name in queue:
             suffixes.append(JOB_CAUSE + name)  # before the value, so that the page cannot end between the two
         suffixes.append(JOB_VALUE + name)
     members = dict(zip(suffixes, queue.values(suffixes), strict=False))
@@ -95,13 +93,12 @@ def _load(queue: Collection, jobs: Sequence[tuple[bytes, Job]], with_causes: boo
         if JOB_VALUE + name not in members:
             break
         cause = EXPIRED_CAUSE if job.has_expired(now_ms) else members.get(JOB_CAUSE + name, b"")
-        causes = (cause,) if with_causes else ()
-        loaded.append(wire.new_tuple(Loaded, (name, job, members[JOB_VALUE + name], causes)))
+        loaded.append(wire.new_tuple(Loaded, (name, job, members[JOB_VALUE + name], cause)))
     return loaded
 
 
-def _deliver(queue: Collection, places: Iterable[bytes], with_causes: bool) -> list[Loaded]:
-    return _load(queue, [job_at(queue, place) for place in places], with_causes)
+def _deliver(queue: Collection, places: Iterable[bytes]) -> list[Loaded]:
+    return _load(queue, [job_at(queue, place) for place in places])
 
 
 def _keep_expiry(queue: Collection, name: bytes, job: Job) -> None:
@@ -163,15 +160,15 @@ def _ready_times(queue: Collection) -> list[int]:
     return times
 
 
-def get(queue: Collection, name: bytes, *, with_causes: bool = False) -> list[Any] | None:
-    """Return [index in `STATES`, claim, value, priority, tries, milliseconds until due or None] of a job, or None."""
+def get_with_cause(queue: Collection, name: bytes) -> list[Any] | None:
+    """Return [index in `STATES`, claim, value, priority, tries, ms until due or None, cause] of a job, or None."""
     job = job_lines.find(queue, name)
     if job is None:
         return None
     now_ms = queue.now_ms
-    _, _, value, cause = _load(queue, [(name, job)], with_causes)[0]
+    _, _, value, cause = _load(queue, [(name, job)])[0]
     state = STATES.index(claims.state_of(job, now_ms))
-    return [state, job.claim, value, job.priority, job.tries, _due_in_ms(job, now_ms), *cause]
+    return [state, job.claim, value, job.priority, job.tries, _due_in_ms(job, now_ms), cause]
 
 
 def jobs_with_causes(queue: Collection, state: int, after: bytes, most: int) -> tuple[list[list[Any]], bytes | None]:
@@ -192,10 +189,8 @@ def jobs_with_causes(queue: Collection, state: int, after: bytes, most: int) -> 
     for low, high in intervals[first:]:
         start = max(low, after + b"\0") if low[:1] == after[:1] else low
         places += job_lines.select(queue, start, high, most + 1 - len(places))
-    found = _deliver(queue, places[:most], with_causes=True)
-    rows = [
-        [name, value, job.priority, job.tries, _due_in_ms(job, now_ms), *cause] for name, job, value, cause in found
-    ]
+    found = _deliver(queue, places[:most])
+    rows = [[name, value, job.priority, job.tries, _due_in_ms(job, now_ms), cause] for name, job, value, cause in found]
     has_more = 0 < len(found) < len(places)
     position = found[-1].job.position if has_more else None
     return rows, position
@@ -208,15 +203,13 @@ def next_due_ms(queue: Collection) -> float:
     return min(map(job_lines.due_ms_of, places), default=inf)
 
 
-def dead(queue: Collection, skipped: int, most: int, *, with_causes: bool = False) -> list[Delivery]:
+def dead_with_causes(queue: Collection, skipped: int, most: int) -> list[Delivery]:
     """Return a page of up to `most` dead letters, after the first `skipped`."""
     low, high = due(LAST, queue.now_ms)
     if skipped >= queue.count(low, high):
         return []
     places = queue.select(queue.nth(low, skipped), high, min(most, AT_ONCE))
-    return [
-        (name, job.claim, job.tries, value, *cause) for name, job, value, cause in _deliver(queue, places, with_causes)
-    ]
+    return [(name, job.claim, job.tries, value, cause) for name, job, value, cause in _deliver(queue, places)]
 
 
 def page_with_causes(queue: Collection, after: bytes) -> tuple[list[list[Any]], bytes | None]:
@@ -229,11 +222,11 @@ def page_with_causes(queue: Collection, after: bytes) -> tuple[list[list[Any]], 
         if not places:
             continue
         now_ms = queue.now_ms
-        found = _deliver(queue, places, with_causes=True)
+        found = _deliver(queue, places)
         rows = []
         for name, job, value, cause in found:
             delay_ms = 0 if line == READY else max(0, job.due_ms - now_ms)
-            rows.append([name, value, job.priority, delay_ms, job.tries, line == LAST, *cause])
+            rows.append([name, value, job.priority, delay_ms, job.tries, line == LAST, cause])
         return rows, found[-1].job.position
     return [], None
 
@@ -313,9 +306,7 @@ def _made_ready(job: Job) -> Job:
     return job._replace(line=READY)
 
 
-def take(
-    queue: Collection, most: int, hide_ms: int, max_tries: int | None, *, with_causes: bool = False
-) -> list[Delivery]:
+def take_with_causes(queue: Collection, most: int, hide_ms: int, max_tries: int | None) -> list[Delivery]:
     """Claim a page of up to `most` ready jobs, and hide them for `hide_ms`."""
     now_ms = queue.now_ms
     taken = []
@@ -326,16 +317,11 @@ def take(
         name, job = job_at(queue, place)
         _keep_expiry(queue, name, job)
         store(queue, name, job, _made_ready(job))
-    for name, job, value, cause in _load(queue, _next_batch(queue, most, max_tries), with_causes):
+    for name, job, value, cause in _load(queue, _next_batch(queue, most, max_tries)):
         held = claims.taken(job, now_ms + hide_ms, max_tries, _next_claim(queue))
         store(queue, name, job, held)
-        taken.append((name, held.claim, held.tries, value, *cause))
+        taken.append((name, held.claim, held.tries, value, cause))
     return taken
-
-
-def take_with_causes(queue: Collection, most: int, hide_ms: int, max_tries: int | None) -> list[Delivery]:
-    """Do what `take` does, and return the same rows as `group.take`."""
-    return take(queue, most, hide_ms, max_tries, with_causes=True)
 
 
 def extend(queue: Collection, named: Claims, hide_ms: int, at_least: bool) -> list[bool]:
@@ -349,15 +335,13 @@ def extend(queue: Collection, named: Claims, hide_ms: int, at_least: bool) -> li
     return held
 
 
-def release(
-    queue: Collection, named: Sequence[tuple[bytes, int, int]], is_unused: bool, cause: bytes = b""
-) -> list[bool]:
-    """Put claimed jobs back, each after its own delay, and return which were. An unused attempt does not count.
+def release_with_cause(queue: Collection, named: Claims, delay_ms: int, is_unused: bool, cause: bytes) -> list[bool]:
+    """Put claimed jobs back after a delay, and return which were. An unused attempt does not count.
 
     An unused attempt also keeps the earlier cause. Otherwise, `cause` replaces it.
     """
     held = []
-    for name, claim, delay_ms in named:
+    for name, claim in named:
         job = _claimed(queue, name, claim)
         if job:
             store(queue, name, job, claims.released(queue, job, delay_ms, _next_claim(queue), is_unused=is_unused))
@@ -365,11 +349,6 @@ def release(
                 job_lines.set_cause(queue, name, cause)
         held.append(job is not None)
     return held
-
-
-def release_with_cause(queue: Collection, named: Claims, delay_ms: int, is_unused: bool, cause: bytes) -> list[bool]:
-    """Do what `release` does, with the arguments of `group.release`."""
-    return release(queue, [(name, claim, delay_ms) for name, claim in named], is_unused, cause)
 
 
 def revive(queue: Collection, named: Claims) -> list[bool]:
@@ -397,6 +376,4 @@ def done(queue: Collection, named: Claims, is_required: bool) -> list[bool]:
     return held
 
 
-get_with_cause: Final = partial(get, with_causes=True)
-dead_with_causes: Final = partial(dead, with_causes=True)
 put_with_causes: Final = put

@@ -57,8 +57,6 @@ class UsageHandler(RequestHandler):
                 values[at] = self._size_of(shard, key)
             elif request.op == operations.WAITERS:
                 values[at] = self._item_waits.count_waiters(key)
-            elif request.op == operations.SPACE:
-                values[at] = None if fields.is_confined(request.operands) else state.wal.write_bytes
             elif request.op == operations.ROOM:
                 values[at] = self._room_for(key, is_confined=fields.is_confined(request.operands))
             else:

@@ -1,0 +1,19 @@
+"""A rolling upgrade does not begin if a node is too old for this release."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from zkv import Unsupported
+from zkv.core.cluster_version import PREVIOUS, UPGRADE_STEP, release_of
+from zkv.launcher.upgrade import RollingUpgrade
+
+
+def test_rolling_upgrade_refuses_a_node_that_is_too_old_before_it_asks_the_launcher_for_anything(tmp_path):
+    releases = [release_of(PREVIOUS), release_of(PREVIOUS - 1)]
+    nodes = [{"name": f"n{number}", "state": "up", "version": release} for number, release in enumerate(releases)]
+    status = {"version": releases[0], "nodes": nodes, "cluster_version": PREVIOUS - 1}
+    link = SimpleNamespace(status=lambda: status)
+    upgrade = RollingUpgrade(SimpleNamespace(path=tmp_path), link, timeout_s=1.0, announce=print)
+    with pytest.raises(Unsupported, match=UPGRADE_STEP):
+        upgrade.run(force=True)
