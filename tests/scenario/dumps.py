@@ -9,7 +9,6 @@ from tests.scenario.harness import S, T
 from tests.scenario.transaction_calls import Runner
 from tests.support.chains import MemoryFile, contents_of, flattened
 from zkv.client.plans import Many, One
-from zkv.core.cluster_version import CURRENT
 from zkv.core.node.storage.wal_buffer import DiskStatus
 from zkv.core.operations import BARRIER
 from zkv.data.dump_source.batches import Batches
@@ -54,9 +53,8 @@ class Dumper(Runner):
 class Chain(Dumper):
     """Runs the production backups, one shard at a time."""
 
-    def __init__(self, bench, cluster_version=CURRENT):
+    def __init__(self, bench):
         super().__init__(bench)
-        self.cluster_version = cluster_version
         self.files = []
         self.baseline = None
         self._ids = count(10**6)
@@ -69,7 +67,6 @@ class Chain(Dumper):
             self.manager,
             sink,
             self.baseline,
-            lambda: self.cluster_version,
             cluster_ms=self.bench.cluster_ms,
             date_ms=self.bench.cluster_ms,
             timeout_s=5.0,

@@ -195,7 +195,7 @@ def add(
     if not json_:
         for node in nodes:
             echo(f"{node['name']} listens on {node['endpoint']} (pid {node['pid']})")
-    if reply.get("note"):  # a launcher of the last release sends none
+    if reply["note"]:
         echo(f"Warning: {reply['note']}.", err=True)
     try:
         if wait:

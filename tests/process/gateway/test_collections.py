@@ -7,8 +7,6 @@ import pytest
 
 from tests.support.collection_traffic import counted_items
 from tests.support.gateway import NO_VALUE, error_of
-from zkv.client import for_gateway
-from zkv.core import cluster_version
 from zkv.core.protocol.collections import MAX_ITEMS, MEMBER_BYTES
 from zkv.gateway import limits
 
@@ -87,10 +85,7 @@ def test_commands_cover_collections_of_several_pages(ask, kv):
     assert ask("zremrangebyrank", "z", 0, 999) == 1000
 
 
-@pytest.mark.parametrize("is_upgraded", [False, True])
-def test_zmscore_works_before_and_after_the_nodes_know_its_verb(ask, monkeypatch, is_upgraded):
-    if not is_upgraded:
-        monkeypatch.setattr(for_gateway, "SCORES_VERSION", cluster_version.CURRENT + 1)
+def test_zmscore_returns_the_score_of_each_name_alone_and_in_multi(ask):
     ask("zadd", "z", 1.5, "a", 2, "b\0c")
     ask("set", "text", 1)
     assert ask("zmscore", "z", "b\0c", "missing", "a", "a") == [b"2", NO_VALUE, b"1.5", b"1.5"]

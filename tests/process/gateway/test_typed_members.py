@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.gateway import RawClient
 from zkv.core.node.collections.names_by_text import RESOLVERS
-from zkv.core.protocol import collections, spellings
+from zkv.core.protocol import collections
 
 pytestmark = [pytest.mark.process, pytest.mark.essential]
 
@@ -75,13 +75,6 @@ def test_search_of_a_list_does_not_take_true_for_1(kv, ask):
     assert ask("LPOS", "list", "1") == 2
     assert ask("LREM", "list", "0", "1") == 4
     assert kv.deque("list").length() == 2
-
-
-def test_names_are_sent_as_strings_until_all_nodes_are_upgraded(kv, ask, monkeypatch):
-    monkeypatch.setattr(spellings, "CLUSTER_VERSION", spellings.CLUSTER_VERSION + 1)
-    kv.set("set").update([5, "6"])
-    assert ask("SMISMEMBER", "set", "5", "6") == [0, 1]
-    assert sorted(ask("SINTER", "set", "set")) == [b"5", b"6"]
 
 
 def test_every_verb_that_takes_a_field_or_member_resolves_it():

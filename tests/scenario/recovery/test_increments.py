@@ -9,7 +9,6 @@ from tests.scenario.dumps import Chain, fail_over_t
 from tests.scenario.harness import S3, T2, Bench, S, T
 from tests.scenario.memory.overflow_disk import LONG, Disk
 from tests.scenario.transaction_calls import Steps, cluster
-from zkv.core.cluster_version import PREVIOUS
 from zkv.core.node.scans import scan
 from zkv.core.operations import BARRIER, SCAN
 from zkv.core.protocol import fields, inline, wire
@@ -154,11 +153,6 @@ def test_baseline_of_another_cluster_leads_to_a_full_dump(chain, difference):
     link = chain.baseline.link
     chain.baseline = chain.baseline._replace(link=link._replace(head=link.head._replace(**difference)))
     assert chain.add_link().parent is None
-
-
-def test_older_cluster_gets_only_full_dumps():
-    chain = Chain(cluster(), PREVIOUS)
-    assert [chain.add_link().parent for _ in range(2)] == [None, None]
 
 
 def test_unchanged_spilled_value_is_not_read_from_disk():

@@ -8,7 +8,7 @@ from tests.scenario.harness import S, T
 from tests.scenario.transaction_calls import Runner, Steps, cluster, leftovers, live_nodes, put
 from zkv.client.plans import One
 from zkv.client.transactions.atomic import execute_atomically, read_atomically
-from zkv.core import cluster_version, operations
+from zkv.core import operations
 from zkv.core.limits import HOLD_MS
 from zkv.core.node.locks.read_holds import HELD_SHARE
 from zkv.core.protocol import wire
@@ -88,17 +88,6 @@ def test_rule_43_reads_are_validated_although_their_keys_were_held(read):
     assert first == second
     assert operations.HOLD in runner.sent
     assert operations.LOCK in runner.sent
-
-
-@pytest.mark.parametrize("read", READS)
-def test_reader_takes_locks_instead_while_the_cluster_has_the_previous_version(read):
-    runner = beside_writer(cluster())
-    runner._run(read_atomically(runner, [S], 5000.0))
-    runner.core.state.cluster_version = cluster_version.PREVIOUS
-    first, second = read(runner)
-    assert first == second
-    assert operations.HOLD not in runner.sent
-    assert not LOCKING.isdisjoint(runner.sent)
 
 
 def test_function_that_fails_under_a_hold_releases_it():

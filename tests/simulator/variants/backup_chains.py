@@ -154,7 +154,6 @@ class SimulatedBackup(SimulatedDump):
             MANAGER_PID,
             link,
             self._chain.next_baseline(self._rng),
-            lambda: self.client.core.state.cluster_version,
             cluster_ms=cluster_ms,
             date_ms=cluster_ms,
             timeout_s=TIMEOUT_MS / 1000,

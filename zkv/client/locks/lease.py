@@ -14,11 +14,10 @@ leases of Gray & Cheriton, SOSP 1989). A client learns the age of a version in o
 Either clock may run faster than the holder's, so the client that takes over adds the cluster's `drift_margin` to
 `ttl_s` (SAFETY 29). The holder subtracts nothing, and so has all of a short `ttl_s` for its work and its renewal.
 
-The holder writes the stamp after each write of the lock. If it does not, because it crashed in between or runs an older
-release, the first client that times out waiting writes it. Waiting clients never change the lock's own key, so they do
-not interfere with renewals. Fencing tokens are versions of that key and do not depend on the clients' clocks. They are
-derived from the shard's epoch and its primary's counter, so they keep increasing even after the key and its tombstone
-have been removed.
+The holder writes the stamp after each write of the lock. If it does not, because it crashed in between, the first
+client that times out waiting writes it. Waiting clients never change the lock's own key, so they do not interfere with
+renewals. Fencing tokens are versions of that key and do not depend on the clients' clocks. They are derived from the
+shard's epoch and its primary's counter, so they keep increasing even after the key and its tombstone have been removed.
 """
 
 from __future__ import annotations

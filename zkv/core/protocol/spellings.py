@@ -15,8 +15,6 @@ from zkv.core.keys import pack_element, pack_number
 from zkv.core.protocol.places import BYTES, TEXT
 
 BY_TEXT: Final = b"\4"
-CLUSTER_VERSION: Final = 8
-"""Nodes understand both forms from this cluster version on."""
 _NUMBER: Final = re.compile(rb"-?(?:inf|[0-9]{1,309}(?:\.[0-9]{1,340})?)")
 _TERMINATOR: Final = b"\0\0"
 

@@ -37,18 +37,10 @@ def back_up(
 ) -> Baseline:
     """Write the link that follows `baseline` to `sink`, and return the new link's baseline.
 
-    The link is a full dump if `baseline` is None or is of another cluster, or if the cluster's version has no
-    increments. Its `parent` is then None. The other arguments and the errors are those of `dumping.cluster.dump`.
+    The link is a full dump if `baseline` is None or is of another cluster. Its `parent` is then None. The other
+    arguments and the errors are those of `dumping.cluster.dump`.
     """
-    steps = back_up_procedure(
-        kv.manager,
-        sink,
-        baseline,
-        lambda: kv._shared_state().cluster_version,
-        cluster_ms=cluster_ms,
-        date_ms=date_ms,
-        timeout_s=timeout_s,
-    )
+    steps = back_up_procedure(kv.manager, sink, baseline, cluster_ms=cluster_ms, date_ms=date_ms, timeout_s=timeout_s)
     done: Baseline = kv._run(steps)
     return done
 
@@ -61,7 +53,6 @@ def back_up_procedure(
     manager: str,
     sink: Sink,
     baseline: Baseline | None,
-    cluster_version: Callable[[], int],
     *,
     cluster_ms: int,
     date_ms: int,
@@ -76,7 +67,7 @@ def back_up_procedure(
     shard_map: ShardMap = yield FetchMap(timeout_s)
     head = head_of(shard_map, cluster_ms, date_ms)
     output: FullOutput | IncrementOutput
-    if baseline is not None and _is_same_cluster(baseline.link.head, head) and cluster_version() >= 8:
+    if baseline is not None and _is_same_cluster(baseline.link.head, head):
         output = IncrementOutput(sink, head, date, baseline)
     else:
         output = FullOutput(sink, head, date)

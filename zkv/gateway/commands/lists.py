@@ -89,7 +89,7 @@ def linsert(session: Session, key: bytes, where: bytes, pivot: bytes, value: byt
     async def run(tx: AsyncTransaction) -> Reply:
         deque = tx.deque(name)
         try:
-            index = await deque.index(for_gateway.as_stored(sought(session, pivot)))
+            index = await deque.index(for_gateway.as_stored(sought(pivot)))
         except ValueError as error:
             if type(error) is not ValueError:  # some errors of zkv are ValueErrors
                 raise
@@ -207,7 +207,7 @@ def lpos(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
 def lrem(session: Session, key: bytes, count: bytes, value: bytes) -> Plan:
     name = stored(key)
     most = integer(count)
-    wanted = for_gateway.as_stored(sought(session, value))
+    wanted = for_gateway.as_stored(sought(value))
     call = KeyCommand(name, lambda kv: kv.deque(name).discard(wanted, abs(most) or None, reverse=most < 0), int)
     if 0 < abs(most) <= limits.ATOMIC_ENTRIES:
         return removal(call)

@@ -5,12 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from zkv import AsyncClient, AsyncTransaction
-from zkv.client import for_gateway
 from zkv.core.protocol import spellings
 from zkv.gateway.commands.members import text_of
 from zkv.gateway.formats.data import Name, stored
-from zkv.gateway.session import Session
 
 
 class _Typed(str):
@@ -36,19 +33,17 @@ def original(name: Name) -> Any:
     return name.member if type(name) is _Typed else name
 
 
-def by_text(kv: AsyncClient | AsyncTransaction, names: Iterable[Name]) -> list[Any]:
+def by_text(names: Iterable[Name]) -> list[Any]:
     """Return the arguments with which a call finds any member that has the text of each name."""
-    if for_gateway.cluster_version(kv) < spellings.CLUSTER_VERSION:
-        return list(map(original, names))
     return [spellings.ByText(name) if isinstance(name, str) else name for name in names]
 
 
-def all_sought(session: Session, arguments: Iterable[bytes]) -> list[Name]:
+def all_sought(arguments: Iterable[bytes]) -> list[Name]:
     """Return `by_text` for the arguments of a command."""
-    return by_text(session.database.client, map(stored, arguments))
+    return by_text(map(stored, arguments))
 
 
-def sought(session: Session, argument: bytes) -> Name:
+def sought(argument: bytes) -> Name:
     """Return `by_text` for one argument of a command."""
-    name: Name = by_text(session.database.client, (stored(argument),))[0]
+    name: Name = by_text((stored(argument),))[0]
     return name

@@ -181,7 +181,7 @@ async def _look_up(tx: AsyncTransaction, pattern: bytes, items: Sequence[bytes])
     keys = await _converted(key_of, items)
     distinct = [key for key in dict.fromkeys(keys) if key is not None]
     if name:
-        (field,) = by_text(tx, [stored(name)])
+        (field,) = by_text([stored(name)])
         texts = await _read_fields(tx, distinct, field)
     else:
         texts = await _read_strings(tx, distinct)

@@ -109,11 +109,11 @@ async def _look_up(tx: AsyncTransaction, source: _Input, wanted: Collection[Any]
         return await _read(tx, source)
     members = list(wanted)
     if not source.has_scores:
-        return dict.fromkeys(compress(members, await tx.set(source.key).contains_many(by_text(tx, members))), 1.0)
+        return dict.fromkeys(compress(members, await tx.set(source.key).contains_many(by_text(members))), 1.0)
     found = _Scores()
     for start in range(0, len(members), _LOOKUPS_AT_ONCE):
         part = members[start : start + _LOOKUPS_AT_ONCE]
-        lookups = map(tx.sorted_set(source.key).score, by_text(tx, part))
+        lookups = map(tx.sorted_set(source.key).score, by_text(part))
         scores = await asyncio.gather(*lookups, return_exceptions=True)
         for member, score in zip(part, scores, strict=True):
             if isinstance(score, BaseException):  # raised only now, so that no lookup outlives the attempt

@@ -9,11 +9,11 @@ from typing import Final
 from zkv import AsyncTransaction
 from zkv.client import for_gateway
 from zkv.gateway.commands.lists import is_first_of
-from zkv.gateway.commands.members import Choice, pop_count, scored, unless_failed
+from zkv.gateway.commands.members import Choice, pop_count, scored
 from zkv.gateway.commands.names import all_sought, sought
 from zkv.gateway.commands.pops import SortedPop, first_of, keys_and_count
 from zkv.gateway.commands.splitting import with_items
-from zkv.gateway.execution.plans import KeyCommand, KeyCommands, Plan, TransactionCommand
+from zkv.gateway.execution.plans import KeyCommand, Plan, TransactionCommand
 from zkv.gateway.failures import SYNTAX
 from zkv.gateway.formats.data import Name, real, stored
 from zkv.gateway.resp.replies import CommandError, Pairs, Reply
@@ -52,7 +52,7 @@ def zadd(session: Session, key: bytes, first: bytes, second: bytes, *more: bytes
         raise CommandError("ERR INCR option supports a single increment-element pair")
     # The addition turns -0 into 0, as the order of a sorted set does.
     scores = [real(score) + 0.0 for score in rest[::2]]
-    items = list(zip(all_sought(session, rest[1::2]), scores, strict=True))
+    items = list(zip(all_sought(rest[1::2]), scores, strict=True))
     if b"incr" in options:
         return _increment(name, *items[0], options - {b"incr", b"ch"})
     keywords = {_OPTIONS[option]: True for option in options}
@@ -90,7 +90,7 @@ def _increment(key: Name, member: Name, by: float, conditions: set[bytes]) -> Pl
 @command("zrem", "write")
 def zrem(session: Session, key: bytes, member: bytes, *more: bytes) -> Plan:
     name = stored(key)
-    members = all_sought(session, (member, *more))
+    members = all_sought((member, *more))
     return with_items(name, members, lambda kv, part: kv.sorted_set(name).remove(*part), entries_each=2)
 
 
@@ -103,16 +103,14 @@ def zcard(session: Session, key: bytes) -> Plan:
 @command("zscore")
 def zscore(session: Session, key: bytes, member: bytes) -> KeyCommand:
     name = stored(key)
-    wanted = sought(session, member)
+    wanted = sought(member)
     return KeyCommand(name, lambda kv: kv.sorted_set(name).score(wanted), _score, is_direct=True, writes=False)
 
 
 @command("zmscore")
-def zmscore(session: Session, key: bytes, member: bytes, *more: bytes) -> Plan:
-    if for_gateway.cluster_version(session.database.client) < for_gateway.SCORES_VERSION:
-        return KeyCommands([zscore(session, key, name) for name in (member, *more)], unless_failed(list))
+def zmscore(session: Session, key: bytes, member: bytes, *more: bytes) -> KeyCommand:
     name = stored(key)
-    members = all_sought(session, (member, *more))
+    members = all_sought((member, *more))
     return KeyCommand(name, lambda kv: for_gateway.scores_of(kv.sorted_set(name), members), _scores, writes=False)
 
 
@@ -132,12 +130,12 @@ def _rank(key: Name, member: Name, reverse: bool) -> KeyCommand:
 
 @command("zrank")
 def zrank(session: Session, key: bytes, member: bytes) -> Plan:
-    return _rank(stored(key), sought(session, member), False)
+    return _rank(stored(key), sought(member), False)
 
 
 @command("zrevrank")
 def zrevrank(session: Session, key: bytes, member: bytes) -> Plan:
-    return _rank(stored(key), sought(session, member), True)
+    return _rank(stored(key), sought(member), True)
 
 
 @command("zrandmember")
