@@ -45,12 +45,13 @@ FOR_STATUS: Final = (
 FOR_LOCAL_CLUSTERS: Final = (
     *FOR_CLIENTS,
     *FOR_STATUS,
+    "zkv.client.internal.clients",
     *_modules("runtime.client", "admin_namespaces admin_users admin_waits"),
 )
 FOR_TOOLS: Final = (
     *FOR_CLIENTS,
     *_modules("cli.common", "partial_work signals"),
-    "zkv.client.collections.stored_items",
+    *_modules("client.internal", "clients items keys plans scans"),
     "zkv.data.tally",
     "zkv.runtime.signals",
     "zkv.text.opaque_values",

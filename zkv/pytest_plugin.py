@@ -370,19 +370,20 @@ def _fingerprint(cluster: LocalCluster) -> object:
 def _reset_if_unchanged(cluster: LocalCluster, fingerprint: object) -> bool:
     """If a used cluster is unchanged since its start, delete all its users and keys and return True."""
     from zkv import ZkvError
+    from zkv.client.internal.scans import flush_all
 
     try:
         if cluster.disturbed or _fingerprint(cluster) != fingerprint:
             return False
         if cluster.secret:
-            with cluster._users() as users:
+            with cluster._users() as users:  # noqa: SLF001  # LocalCluster has no public list of its users
                 table = users.table()
                 if not table.shared_secrets:
                     return False
                 for name in table.users:
                     users.remove(name)
         with cluster.client(timeout_s=30.0) as kv:
-            kv._flush_all()
+            flush_all(kv)
     except ZkvError:
         return False  # a test has closed the cluster or killed its processes
     return True

@@ -288,14 +288,15 @@ def test_failed_copy_leaves_no_old_key_and_is_completed_in_order(cluster, kv, co
     put_backlog(kv, "jobs", values)
     restore = copy()
     calls = count()
-    real = writing.raise_errors
+    real = writing.execute
 
-    def lose_second_reply(replies):
+    def lose_second_reply(*arguments, **columns):
+        replies = real(*arguments, **columns)
         if next(calls) == 1:
             raise TimedOut("no reply", outcome_unknown=True)
-        return real(replies)
+        return replies
 
-    monkeypatch.setattr(writing, "raise_errors", lose_second_reply)
+    monkeypatch.setattr(writing, "execute", lose_second_reply)
     assert invoke("main", *restore, ZKV_MANAGER=cluster.manager).exit_code != 0
     assert kv.keys() == [kv.queue("jobs").key]
     command(cluster, *restore)

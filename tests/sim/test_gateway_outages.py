@@ -195,7 +195,7 @@ async def test_handshake_is_answered_while_some_shards_are_available(part):
 @holding_all
 async def test_blocking_moves_whose_clients_leave_before_their_turn_move_nothing(part, monkeypatch):
     moved_back = []
-    monkeypatch.setattr("zkv.client.for_gateway.declare_move", lambda tx, key: moved_back.append(key))
+    monkeypatch.setattr("zkv.client.internal.transactions.declare_move", lambda tx, key: moved_back.append(key))
     *clients, last = await connect(part, 21)
     await last("rpush q" + " job" * 20)
     async with outage(part):

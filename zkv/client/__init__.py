@@ -16,7 +16,7 @@
     newer_fields    refuses the writes that would erase fields which this program's classes lack
     pipelines       queues operations and sends them together
     events          the `Event` type
-    for_gateway     everything that the gateway uses beyond the public interface
+    internal/       everything that the other packages of zkv use beyond the public interface
     operations/     the operations on keys, each written once for all front ends
     transactions/   transactions, and the atomic forms of batches and pipelines
     scans/          lists, counts and deletes the keys with a prefix, and reads tuple keys in order

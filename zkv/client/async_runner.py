@@ -48,7 +48,7 @@ class AsyncRunner(BaseRunner):
 
     _connection: AsyncConnection | None = None
     _map_sources: Iterable[AsyncRunner] = ()
-    """The clients whose newest shard map the first connection starts with (`for_gateway.inherit_map`)."""
+    """The clients whose newest shard map the first connection starts with (`internal.serving.inherit_map`)."""
 
     @cached_property
     def _cleanups(self) -> Cleanups:

@@ -9,11 +9,10 @@ import tempfile
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from zkv.client.arguments import checked_prefix, reject_pattern
-from zkv.client.collections.stored_items import Item
-from zkv.client.namespaces import user_key
-from zkv.client.results import Key
-from zkv.client.streams.copies import GroupPart
+from zkv.client.internal.clients import is_user
+from zkv.client.internal.items import Item
+from zkv.client.internal.keys import Key, checked_prefix, reject_pattern, user_key
+from zkv.client.internal.streams import GroupPart
 from zkv.core.dates import TimeAndDate
 from zkv.core.keys import partitions_starting_with
 from zkv.core.namespaces import Key as StoredKey
@@ -39,7 +38,7 @@ def snapshot_records(kv: Client, prefix: Key, now: TimeAndDate, *, one_namespace
 
     The cluster is read to its end before the first record is yielded. Delays and expiries count from `now`.
     """
-    is_everything = prefix in ("", b"") and kv.namespace is None and not one_namespace and not kv._is_user()
+    is_everything = prefix in ("", b"") and kv.namespace is None and not one_namespace and not is_user(kv)
     now_ms = now.cluster_ms or now.date_ms
 
     def record_of(stored: StoredKey, value: Wire, expires_ms: int) -> Record:

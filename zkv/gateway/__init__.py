@@ -1,6 +1,6 @@
 """A server that speaks the protocol of Redis, and keeps its data in a cluster.
 
-It uses only the public client and `zkv.client.for_gateway`.
+It uses only the public client and `zkv.client.internal`.
 
 server         listens, and owns the connections
 network/       accepts connections, encrypts them, and bounds what they take

@@ -11,8 +11,7 @@ from contextlib import suppress
 from typing import Final, cast
 
 from zkv import AsyncClient, SecretText
-from zkv.client import for_gateway
-from zkv.client.for_gateway import HoldingClient, is_silent
+from zkv.client.internal.serving import HoldingClient, has_silent_primary, inherit_map, is_silent
 from zkv.codecs import Codec
 from zkv.core.client.pending_peers import Denial
 from zkv.core.shares import share_of
@@ -106,7 +105,7 @@ class Account:
                 namespace=namespace,
                 secret=self.secret or "",
             )
-            for_gateway.inherit_map(client, [database.client for database in self._databases.values()])
+            inherit_map(client, [database.client for database in self._databases.values()])
             self._databases[number] = Database(client)
         return self._databases[number]
 
@@ -140,7 +139,7 @@ class Account:
         """If a primary is silent, return a task that ends as soon as any node answers. All callers share the task."""
         if self._probe is None or self._probe.done():
             clients = (database.client for database in self._databases.values())
-            client = next(filter(for_gateway.has_silent_primary, clients), None)
+            client = next(filter(has_silent_primary, clients), None)
             self._probe = None if client is None else asyncio.create_task(_reach_any_node(client))
         return self._probe
 

@@ -9,7 +9,8 @@ from functools import partial
 from itertools import takewhile
 from typing import Final, Protocol
 
-from zkv.client.for_gateway import HELD_TIMEOUT_S, Ticket, WatchedKey
+from zkv.client.internal.serving import HELD_TIMEOUT_S
+from zkv.client.internal.transactions import Ticket, WatchedKey
 from zkv.errors import ZkvError
 from zkv.gateway import limits, table
 from zkv.gateway.accounts import Account, Accounts

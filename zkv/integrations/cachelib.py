@@ -18,7 +18,7 @@ from cachelib import BaseCache
 from cachelib.serializers import BaseSerializer
 
 from zkv._release import require_same_release
-from zkv.client.arguments import TTL_LIMIT_S
+from zkv.client.internal.keys import TTL_LIMIT_S
 from zkv.errors import UsageError
 from zkv.integrations.clients import client_at, is_counter
 

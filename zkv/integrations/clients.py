@@ -10,21 +10,14 @@ from inspect import signature
 from typing import Any
 
 from zkv.client import Client
+from zkv.client.internal.waits import PollingClient
 from zkv.core.durations import seconds
 from zkv.core.locations import parse_location
 from zkv.errors import UsageError
-from zkv.runtime.client.sync_connection import Connection
 
 OPTIONS = signature(Client).parameters.keys() - {"manager"}
 _clients: dict[object, Client] = {}
 """Safe to inherit through any fork: it has no lock, and each client compares the pid and reconnects by itself."""
-
-
-class _PollingClient(Client):
-    """A client that does not share its connection with ordinary clients."""
-
-    def _connect(self, *, aside: int = 0) -> Connection:
-        return super()._connect(aside=-1 - aside)
 
 
 def polling_client_at(location: str | None) -> Client:
@@ -32,7 +25,7 @@ def polling_client_at(location: str | None) -> Client:
 
     It has a connection of its own, because a poll in flight keeps the other calls of a connection off the fast path.
     """
-    return _shared(_PollingClient, *client_arguments(location))
+    return _shared(PollingClient, *client_arguments(location))
 
 
 def client_at(location: str | list[str] | None, **options: Any) -> Client:

@@ -18,8 +18,7 @@ from dogpile.cache.api import NO_VALUE, BytesBackend
 
 from zkv._release import require_same_release
 from zkv.client import Client
-from zkv.client.arguments import checked_ttl_ms
-from zkv.client.results import Key
+from zkv.client.internal.keys import Key, checked_ttl_ms
 from zkv.core.durations import Duration, seconds
 from zkv.errors import UsageError
 from zkv.integrations.clients import client_at

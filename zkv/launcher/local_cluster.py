@@ -291,10 +291,11 @@ class LocalCluster:
         The caller must close it. The client keeps the cluster from being garbage-collected.
         """
         from zkv.client import Client
+        from zkv.client.internal.clients import set_local_cluster
 
         options.setdefault("secret", self.secret)
         client = Client(self.manager, **options)
-        client._local_cluster = self
+        set_local_cluster(client, self)
         return client
 
     def add_user(self, name: str, *, read: str | Iterable[str] = (), write: str | Iterable[str] = ()) -> str:

@@ -12,7 +12,7 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from zkv.client.queues.layout import KEY_PREFIX
+from zkv.client.internal.queues import KEY_PREFIX
 from zkv.core.namespaces import Key
 from zkv.core.protocol import wire
 from zkv.migrations.old_job_format import CLOCK_KEY, namespace_of_clock, row_of, time_of_clock

@@ -16,8 +16,8 @@ import struct
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
-from zkv.client.namespaces import stored_key
-from zkv.client.queues.layout import KEY_PREFIX, MISSING_VALUE, JobRow, QueueKeys, unescaped
+from zkv.client.internal.keys import stored_key
+from zkv.client.internal.queues import KEY_PREFIX, MISSING_VALUE, JobRow, QueueKeys, unescaped
 from zkv.core.limits import TTL_LIMIT_MS
 from zkv.core.namespaces import MARKER, Key, prefix_of
 from zkv.core.protocol import wire

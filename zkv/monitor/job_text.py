@@ -6,10 +6,10 @@ import json
 from contextlib import suppress
 from typing import Any, Final
 
-from zkv.client.queues.inspection import JobInfo
-from zkv.client.queues.layout import MISSING_VALUE
-from zkv.client.queues.listing import QueueSummary
-from zkv.client.results import Key
+from zkv.client.internal.inspection import JobInfo
+from zkv.client.internal.keys import Key
+from zkv.client.internal.listing import QueueSummary
+from zkv.client.internal.queues import MISSING_VALUE
 from zkv.core.protocol import wire
 from zkv.errors import ZkvError
 from zkv.monitor.summaries import format_duration

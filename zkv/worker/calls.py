@@ -10,8 +10,8 @@ from traceback import FrameSummary, extract_stack
 from types import FrameType
 from typing import Final, NoReturn
 
-from zkv.client.queues.causes import cause_of
-from zkv.client.queues.worker import WorkerOperations
+from zkv.client.internal.claims import WorkerOperations
+from zkv.client.internal.queues import cause_of
 from zkv.runtime.clock import now_s
 from zkv.worker.failures import TimeLimitExceeded, time_limit_cause, time_limit_message
 from zkv.worker.logs import log_for_application
@@ -26,11 +26,11 @@ class Call:
     """A job in its child. The function runs in a `with` block of this object, where the time limit can interrupt it."""
 
     def __init__(self, request: Run, queue: WorkerOperations, options: WorkerOptions) -> None:
-        self._request = request
+        self.request = request
         self._options = options
         self.job = request.job.attach(queue)
         self.is_interruptible = False
-        self._timeout: TimeLimitExceeded | None = None
+        self.timeout: TimeLimitExceeded | None = None
         self._cause = b""
 
     def __enter__(self) -> None:
@@ -47,7 +47,7 @@ class Call:
         self.is_interruptible = False
         timeout = TimeLimitExceeded(time_limit_message(limit_s))
         cause = time_limit_cause(limit_s, stack)
-        self._timeout = timeout
+        self.timeout = timeout
         self._cause = cause
         return self._cause
 
@@ -55,10 +55,10 @@ class Call:
     def interrupt_if_overdue(_: int, frame: FrameType | None) -> None:
         """Raise TimeLimitExceeded if the running code belongs to a job that is overdue. This is a signal handler."""
         call = _current.get()
-        if call and call.is_interruptible and now_s() >= call._request.deadline_s:
+        if call and call.is_interruptible and now_s() >= call.request.deadline_s:
             call.time_out(extract_stack(frame))
-            assert call._timeout is not None
-            raise call._timeout
+            assert call.timeout is not None
+            raise call.timeout
 
     def report(self, error: BaseException | None) -> bytes:
         """Log a failure, and return the message for the supervisor. `error` is what the function has raised."""
@@ -69,14 +69,14 @@ class Call:
         else:  # leave out the frame that has called the function
             frames = error.__traceback__
             error = error.with_traceback(frames.tb_next if frames else None)
-        if self._timeout is not None and error is not self._timeout:
-            self._timeout.__context__ = error
-            error = self._timeout
+        if self.timeout is not None and error is not self.timeout:
+            self.timeout.__context__ = error
+            error = self.timeout
         if error is not None:
             self._cause = self._cause or cause_of(error)
-            details = self.job.id, self._request.job.source, self.job.tries, self._options.tries
+            details = self.job.id, self.request.job.source, self.job.tries, self._options.tries
             log_for_application(error, "job %r of the %s failed in attempt %d of %d", *details)
-        return encode(Finished(self._request.number, self._cause, ClaimState.of(self.job)))
+        return encode(Finished(self.request.number, self._cause, ClaimState.of(self.job)))
 
 
 def exit_with(error: BaseException) -> NoReturn:

@@ -24,6 +24,7 @@ from urllib.parse import quote
 
 from zkv._release import FOR_CLIENTS, import_now
 from zkv.client import AsyncClient, Client
+from zkv.client.internal.clients import secret_of
 from zkv.core.locations import parse_location
 from zkv.errors import TimedOut, Unavailable, UsageError, ZkvError
 from zkv.runtime.clock import now_s
@@ -156,7 +157,7 @@ def _connect(kv: Client | AsyncClient) -> None:
 def _pass_secret_on(kv: Client) -> None:
     """Name a client's secret in ZKV_MANAGER. That of a manager on this machine is found only while the manager runs."""
     url = os.environ.get("ZKV_MANAGER")
-    secret = kv._secret
+    secret = secret_of(kv)
     if url and secret and isinstance(secret, str) and parse_location(url).secret is None:
         separator = "&" if "?" in url else "?"
         os.environ["ZKV_MANAGER"] = f"{url}{separator}secret={quote(secret)}"

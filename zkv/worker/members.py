@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from zkv.client.queues import Job
-from zkv.client.queues.causes import error_of
+from zkv import Job
+from zkv.client.internal.queues import error_of
 from zkv.worker.failures import TIMED_OUT
 from zkv.worker.messages import Finished
 from zkv.worker.options import WorkerOptions

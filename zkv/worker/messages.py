@@ -15,8 +15,8 @@ import socket
 import struct
 from typing import Any, Final, NamedTuple
 
-from zkv.client.queues.delegation import PortableJob, claim_state, set_claim_state
-from zkv.client.queues.job import Job
+from zkv import Job
+from zkv.client.internal.claims import PortableJob, claim_state, set_claim_state
 from zkv.migrations.moved_classes import unpickle
 
 PROTOCOL: Final = 1

@@ -9,9 +9,10 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from zkv.client import AsyncClient
-from zkv.client.namespaces import user_key
-from zkv.client.queues.job import JobSource
-from zkv.client.queues.listing import Listing, listing_steps
+from zkv.client.internal.keys import user_key
+from zkv.client.internal.listing import Listing, listing_steps
+from zkv.client.internal.plans import run_plan
+from zkv.client.internal.queues import JobSource
 from zkv.core.backoff import doubled
 from zkv.errors import ZkvError
 
@@ -52,7 +53,7 @@ class NamespaceCheck:
         if not self._doubtful:
             return
         try:
-            listing = await self._kv._run(listing_steps(self._kv, None))
+            listing = await run_plan(self._kv, listing_steps(self._kv, None))
         except ZkvError as error:
             log.debug("cannot look for jobs in other namespaces: %s", error)
             return

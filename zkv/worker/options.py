@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from zkv import AsyncGroup, AsyncWorkQueue, Group, Job, WorkQueue
 from zkv.client import AsyncClient, Client
-from zkv.client.queues import AsyncWorkQueue, Job, WorkQueue
-from zkv.client.queues.job import JobSource
-from zkv.client.streams.groups import AsyncGroup, Group
+from zkv.client.internal.queues import JobSource
 from zkv.runtime.logs.options import LogOptions
 
 

@@ -23,9 +23,9 @@ import time
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
+from zkv import AsyncTransaction
 from zkv.client import AsyncClient
-from zkv.client.queues.layout import QueueKeys
-from zkv.client.transactions.interface import AsyncTransaction
+from zkv.client.internal.queues import QueueKeys
 from zkv.runtime.clock import now_s
 from zkv.worker.schedules import Schedule
 

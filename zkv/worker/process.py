@@ -20,9 +20,9 @@ from subprocess import DEVNULL, PIPE, Popen
 from traceback import FrameSummary
 from typing import Final
 
+from zkv import Job
 from zkv._release import installation, is_same_release
-from zkv.client.queues import Job
-from zkv.client.queues.delegation import PortableJob
+from zkv.client.internal.claims import PortableJob
 from zkv.errors import LaunchError
 from zkv.runtime.clock import now_s
 from zkv.runtime.interpreter import python_command, python_executable, with_search_path

@@ -14,12 +14,10 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, ExitStack, suppress
 from typing import Any, Final, TypeVar
 
+from zkv import AsyncGroup, AsyncWorkQueue, Job, JobError
 from zkv.client import AsyncClient
-from zkv.client.queues import AsyncWorkQueue, Job, JobError
-from zkv.client.queues.causes import error_of
-from zkv.client.queues.delegation import give_back, record_failure, wait_until_ready
-from zkv.client.queues.job import JobSource
-from zkv.client.streams.groups import AsyncGroup
+from zkv.client.internal.claims import give_back, record_failure, wait_until_ready
+from zkv.client.internal.queues import JobSource, error_of
 from zkv.errors import LockLost, OutOfMemory, TimedOut, Unavailable
 from zkv.runtime.clock import now_s
 from zkv.runtime.health.check import HEALTHY

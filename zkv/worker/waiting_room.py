@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from zkv.client.queues import Job
-from zkv.client.queues.job import JobSource
+from zkv import Job
+from zkv.client.internal.queues import JobSource
 from zkv.runtime.clock import now_s
 
 MIN_SEATS: Final = 16

@@ -11,7 +11,8 @@ from tests.simulator.gateway.redis import CLOSED
 from tests.simulator.hosts.substitutes import MANAGER_ADDRESS
 from tests.support.hosts import outage
 from zkv import AsyncClient
-from zkv.client import for_gateway
+from zkv.client.internal import transactions
+from zkv.client.internal.collections import put_back_items
 from zkv.gateway.execution import expiry
 
 DATE_MS = 10**12
@@ -103,8 +104,8 @@ async def test_pops_and_moves_can_be_undone_in_any_order(part, items):
     (client,) = await connect(part, 1)
     async with AsyncClient(MANAGER_ADDRESS, namespace="redis", secret="") as kv:
         undos = (
-            lambda: for_gateway.put_back_items(kv.deque("q"), list("aba"), left=True),
-            lambda: for_gateway.put_back_items(kv.deque("q"), ["e"], left=False),
+            lambda: put_back_items(kv.deque("q"), list("aba"), left=True),
+            lambda: put_back_items(kv.deque("q"), ["e"], left=False),
             lambda: kv.transact(move_back, "c", True),
             lambda: kv.transact(move_back, "d", False),
         )
@@ -119,7 +120,7 @@ async def test_pops_and_moves_can_be_undone_in_any_order(part, items):
 
 
 async def move_back(tx, item, left):
-    await for_gateway.move_back("q", "taken", left, True, item, tx)
+    await transactions.move_back("q", "taken", left, True, item, tx)
 
 
 @holding_all
@@ -150,11 +151,11 @@ async def test_undone_pop_after_a_push_or_an_expiry(part):
             deque = await filled(kv, items)
             item = await (deque.popleft() if left else deque.pop())
             await (deque.appendleft("x") if pushes_left else deque.append("x"))
-            await for_gateway.put_back_items(deque, [item], left=left)
+            await put_back_items(deque, [item], left=left)
             await deque.appendleft("<")
             await deque.append(">")
             assert await deque.get(slice(None)) == list(f"<{expected}>")
         await (await filled(kv, "a", ttl_s=0.1)).pop()
         await asyncio.sleep(0.2)
-        await for_gateway.put_back_items(deque, ["a"], left=False)
+        await put_back_items(deque, ["a"], left=False)
         assert not await kv.exists("q")

@@ -6,7 +6,7 @@ import pytest
 
 from tests.scenario.transactions.support import Idle
 from tests.support.hosts import on_host
-from zkv.client.for_gateway import keys_from as keys_from_place
+from zkv.client.internal.scans import keys_from as keys_from_place
 from zkv.client.namespaces import stored_key
 from zkv.client.scans import key_listing
 from zkv.core.node.scans import scan, whole_shards

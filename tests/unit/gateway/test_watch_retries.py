@@ -6,7 +6,7 @@ from itertools import count
 
 import pytest
 
-from zkv.client.for_gateway import WatchedKey, WatchedKeyChanged
+from zkv.client.internal.transactions import WatchedKey, WatchedKeyChanged
 from zkv.gateway.execution import watch_retries
 from zkv.gateway.execution.watch_retries import CONTENDED_MS, MAX_KEYS, WatchRetries
 

@@ -10,8 +10,8 @@ import click
 
 from zkv.cli.common.client_context import decode_argument, decode_tuple
 from zkv.cli.common.dump_context import describe_namespaces
-from zkv.client.arguments import checked_key, checked_prefix, reject_pattern
-from zkv.client.queues.layout import QueueKeys
+from zkv.client.internal.keys import checked_key, checked_prefix, reject_pattern
+from zkv.client.internal.queues import QueueKeys
 from zkv.core.key_names import name_of
 from zkv.data.dump_source.checks import missing_keys
 from zkv.data.dump_source.selection import Selection

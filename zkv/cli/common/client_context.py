@@ -368,6 +368,7 @@ class ClientContext:
         with quick_imports():
             manager = self.manager
             # Imported late, because a usage error need not load ZeroMQ. Unlike `zkv.Client`, this omits the recipes.
+            from zkv.client.internal.clients import set_codec
             from zkv.client.sync_client import Client
             from zkv.text.opaque_values import DISPLAY_ENCODING
 
@@ -376,7 +377,7 @@ class ClientContext:
 
         timeout_s = self.timeout_s if limit_s is None else min(self.timeout_s, limit_s)
         kv = Client(manager, timeout_s=timeout_s, subscribe=subscribe)
-        kv._codec = DISPLAY_ENCODING
+        set_codec(kv, DISPLAY_ENCODING)
         return kv
 
     def write_all(

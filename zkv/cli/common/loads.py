@@ -11,7 +11,7 @@ from zkv.cli.common.dump_context import manager_link
 from zkv.cli.common.options import confirm_loss
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import describe_tally, report_on_failure
-from zkv.client.streams.copies import Bounds
+from zkv.client.internal.streams import Bounds
 from zkv.core.dates import TOLERATED_OFFSET_S, is_notable
 from zkv.core.key_names import name_of
 from zkv.core.protocol.collections import STREAM

@@ -466,11 +466,12 @@ def confirm_or_exit(question: str, *, yes: bool) -> None:
 def describe_key_count(manager: str, secret: str | None = None) -> str:
     """Return the number of keys in a cluster for a confirmation prompt, such as "12 keys"; "" if it is empty."""
     from zkv.client import Client
+    from zkv.client.internal.scans import count_all
     from zkv.text.render import counted
 
     try:
         with Client(manager, subscribe=False, secret=secret) as kv:
-            keys = kv._count_all()
+            keys = count_all(kv)
     except ZkvError:
         return "an unknown number of keys"  # unreachable nodes may still hold keys
     return counted(keys, "key") if keys else ""

@@ -15,7 +15,7 @@ job             `Job` and its `with` block
 causes          `JobError`, and the bytes in which a failed job stores it
 tracebacks      shortens the traceback in these bytes
 stops           tells a worker that is stopped from a job that fails, and limits the stops that use no attempt
-delegation      lets `zkv worker` hold a job that another process runs
+delegation      a job that `zkv worker` holds and another process runs
 several_queues  `put_to_all` and `wait_for_any`
 transactional   the queues of a transaction
 listing         lists the queues of a cluster, for the commands and the web page

@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any, TypeVar
 
-from zkv.client.streams.copies import Bounds, GroupPart, Item
+from zkv.client.internal.items import Item
+from zkv.client.internal.streams import Bounds, GroupPart
 from zkv.core.key_names import name_of
 from zkv.core.protocol.collections import portable_run
 from zkv.core.protocol.groups import (

@@ -9,15 +9,10 @@ from collections.abc import Sequence
 from heapq import nsmallest
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from zkv.client.collections.calls import result_of
-from zkv.client.collections.stored_items import replies_of
-from zkv.client.plans import Many
+from zkv.client.internal.stored_keys import read_collections, read_values
 from zkv.core import operations
-from zkv.core.client.calls import Call
 from zkv.core.namespaces import Key
-from zkv.core.protocol import wire
 from zkv.core.protocol.collections import PREFIX_OF, QUEUE, STREAM, header_of
-from zkv.core.shardmap import ShardMap
 from zkv.data.dump_source.source import DumpSource
 from zkv.data.format import has_headers
 from zkv.data.format.summary import OnProgress, ignore_progress
@@ -84,7 +79,7 @@ def preview(kv: Client, dump: DumpSource, *, if_absent: bool = False, show: OnPr
     rewound: list[Rewound] = []
     for batch in batches:
         put = prepare_put(batch, now_ms)
-        kinds = _kinds_of(kv, put.keys)
+        kinds = read_values(kv, operations.KIND, put.keys)
         if if_absent and STREAM in kinds:
             kinds = _without_unused_streams(kv, put.keys, put.values, kinds)
         existing = len(kinds) - kinds.count(None)
@@ -127,17 +122,6 @@ def _rewound(key: Key, value: Any, kind: int | None) -> Rewound | None:
     return None
 
 
-def _kinds_of(kv: Client, keys: Sequence[Key]) -> list[int | None]:
-    """Return the `operations.kind_of` each stored key."""
-
-    def results(call: Call, _: ShardMap) -> list[Any]:
-        return [reply.value for reply in replies_of(call, kv.manager)] if call.failures else list(call.columns()[1])
-
-    if not keys:
-        return []
-    return list(kv._run(Many(operations.KIND, keys, results, stored=True)))
-
-
 def _without_unused_streams(
     kv: Client, keys: Sequence[Key], values: Sequence[Any], kinds: Sequence[int | None]
 ) -> list[int | None]:
@@ -149,13 +133,7 @@ def _without_unused_streams(
 
 def _with_length(kv: Client, rewound: Rewound) -> Rewound:
     """Add the number of items that the cluster has."""
-
-    def length_of(call: Call, shard_map: ShardMap) -> int:
-        (reply,) = replies_of(call, kv.manager)
-        return 0 if reply.status == wire.WRONG_TYPE else int(result_of(reply, rewound.key, shard_map))
-
     if not rewound.exists:
         return rewound
-    value = wire.pack([(operations.COLLECTION, wire.pack([f"{PREFIX_OF[rewound.kind]}.length"]), 0)])
-    length = kv._run(Many(operations.EVALUATE, [rewound.key], length_of, values=[value], stored=True))
-    return rewound._replace(length=length)
+    (length,) = read_collections(kv, f"{PREFIX_OF[rewound.kind]}.length", [rewound.key])
+    return rewound._replace(length=length or 0)

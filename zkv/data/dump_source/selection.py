@@ -10,10 +10,8 @@ import re
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from zkv.client.caching import functions as caching
-from zkv.client.locks.record import LOCK_PREFIX
-from zkv.client.locks.stamp import STAMP_PREFIX
-from zkv.client.namespaces import stored_key
+from zkv.client.internal.keys import stored_key
+from zkv.client.internal.recipes import CACHE_PREFIX, LOCK_PREFIX, STAMP_PREFIX
 from zkv.core.keys import is_tuple, partitions_starting_with
 from zkv.core.namespaces import MARKER, Key, split
 from zkv.data.format.restore_marks import RESTORE_MARK
@@ -22,7 +20,7 @@ from zkv.migrations.old_job_format import owners_of
 
 _COORDINATION_NAME: Final = re.compile(
     rf"(?:{MARKER}[^:]*:)?"
-    rf"(?:{LOCK_PREFIX}|{STAMP_PREFIX}|{caching.PREFIX}.*:claim\Z|zkv:canary:|zkv:drill\Z"
+    rf"(?:{LOCK_PREFIX}|{STAMP_PREFIX}|{CACHE_PREFIX}.*:claim\Z|zkv:canary:|zkv:drill\Z"
     rf"|{RESTORE_MARK}(?::all)?\Z"
     r"|torchrun:.*:store:torch\.rendezvous\.)",
     re.DOTALL,

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
-from zkv.client.collections.stored_items import Item
+from zkv.client.internal.items import Item
 from zkv.core.key_names import name_of
 from zkv.core.limits import TTL_LIMIT_MS
 from zkv.core.protocol.collections import (

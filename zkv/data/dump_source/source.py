@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import IO, TYPE_CHECKING, Any
 
-from zkv.client.plans import FetchMap, Step
+from zkv.client.internal.plans import FetchMap, Step, run_plan
 from zkv.core.dates import TimeAndDate
 from zkv.core.shardmap import ShardMap
 from zkv.data.dump_source.batches import Batches
@@ -118,7 +118,7 @@ def ephemeral_keys(kv: Client) -> frozenset[str | bytes]:
         shard_map: ShardMap = yield FetchMap(None)
         return (yield from list_ephemeral(kv.manager, len(shard_map.shards), None, SYSTEM_RANDOM.getrandbits))
 
-    return frozenset(key for keys in kv._run(steps()) for key, exists in keys.items() if exists)
+    return frozenset(key for keys in run_plan(kv, steps()) for key, exists in keys.items() if exists)
 
 
 def _origin_time_by_date(head: Head) -> int:

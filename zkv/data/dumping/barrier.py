@@ -30,8 +30,7 @@ from contextlib import suppress
 from math import inf
 from typing import Any, Final, NamedTuple
 
-from zkv.client.plans import Many, Pause, Step
-from zkv.client.translate import call_error
+from zkv.client.internal.plans import Many, Pause, Step, call_error
 from zkv.core import operations
 from zkv.core.backoff import backoff_delay
 from zkv.core.client.calls import Call

@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING, Any
 
 from zkv import __version__
-from zkv.client.plans import FetchMap, Step
+from zkv.client.internal.plans import FetchMap, Step, run_plan
 from zkv.core import operations
 from zkv.core.durations import Duration
 from zkv.core.namespaces import prefix_of, split
@@ -50,8 +50,7 @@ def dump(
     steps = dump_procedure(
         kv.manager, sink, cluster_ms, show, date_ms=date_ms, namespace=namespace, timeout_s=timeout_s, narrow=narrow
     )
-    done: Dumped = kv._run(steps)
-    return done
+    return run_plan(kv, steps)
 
 
 def dump_procedure(
@@ -95,7 +94,7 @@ def read_positions(kv: Client, namespace: str | None = None) -> list[int]:
         yield from barrier.release(len(shard_map.shards))
         return list(cut.positions)
 
-    return list(kv._run(steps()))
+    return run_plan(kv, steps())
 
 
 def head_of(shard_map: ShardMap, cluster_ms: int, date_ms: int) -> Head:

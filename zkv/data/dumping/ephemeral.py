@@ -10,8 +10,7 @@ from collections.abc import Callable, Generator, Sequence
 from itertools import islice
 from typing import Any, Final
 
-from zkv.client.plans import Many, Step
-from zkv.client.translate import call_error
+from zkv.client.internal.plans import Many, Step, call_error
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.durations import Duration

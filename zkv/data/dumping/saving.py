@@ -17,9 +17,8 @@ from itertools import compress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, NamedTuple, TypeVar
 
-from zkv.client.plans import Many
-from zkv.client.scans.flush import Announcement
-from zkv.client.translate import error_of, rejection_of
+from zkv.client.internal.plans import Many, error_of, rejection_of, run_plan
+from zkv.client.internal.scans import Announcement
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.dates import TimeAndDate
@@ -148,7 +147,7 @@ def delete_saved(
                 rows = zip(block.keys, wire.unpack_u64(block.versions), strict=True)
                 versions.update(row for row in rows if prefixes.selects(row[0]))  # in case the file was replaced
             if versions and (len(versions) >= BATCH_KEYS or not isinstance(block, Entries | Members)):
-                kv._run(announcement.send_once(prefixes.namespace or ""))
+                run_plan(kv, announcement.send_once(prefixes.namespace or ""))
                 delete_counted(kv, versions, _delete_if_unchanged, tally)
                 versions = {}
                 show(tally.counts.done)
@@ -176,7 +175,7 @@ def delete_counted(
         return sum(statuses[index] == wire.OK for index in answered), errors
 
     with tally.sending(len(batch)):
-        deleted, errors = kv._run(plan_of(batch, finish))
+        deleted, errors = run_plan(kv, plan_of(batch, finish))
     unknown = sum(error.outcome_unknown for error in errors)
     tally.end(len(batch), WriteCounts(deleted, unknown, len(batch) - deleted - len(errors)))
     error = main_error(errors)

@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from zkv.client.collections.stored_items import Item, adding_call
-from zkv.client.streams.copies import Bounds, GroupPart, group_calls
+from zkv.client.internal.items import Item, adding_call
+from zkv.client.internal.streams import Bounds, GroupPart, group_calls
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import BRIEF_ITEMS, DEQUE, HASH, SET, SORTED_SET, STREAM
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE

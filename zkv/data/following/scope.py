@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from zkv.client.namespaces import stored_key
+from zkv.client.internal.keys import stored_key
 from zkv.core.key_names import KeyName
 from zkv.core.keys import is_tuple
 from zkv.core.namespaces import Key, is_reserved, split

@@ -7,8 +7,7 @@ from contextlib import contextmanager
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from zkv.client.streams.copies import id_beside
-from zkv.client.streams.ids import id_text
+from zkv.client.internal.streams import id_beside, id_text
 from zkv.core.settings import ClusterSettings
 from zkv.data.following.scope import OWN_PREFIX, Scope, as_bytes
 from zkv.data.following.states import State, as_digest, hash_of, states_of

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
-from zkv.client.collections.stored_items import Item
-from zkv.client.streams.copies import Bounds, GroupPart
+from zkv.client.internal.items import Item
+from zkv.client.internal.streams import Bounds, GroupPart
 from zkv.core.limits import TTL_LIMIT_MS
 from zkv.core.namespaces import Key
 from zkv.core.operations import PLAIN_VALUE

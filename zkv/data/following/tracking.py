@@ -55,7 +55,8 @@ class Tracker:
 
         try:
             self._connection.connect()
-            self._connection._parser.set_invalidation_push_handler(self._note)  # redis-py's own cache does the same
+            # redis-py's own cache does the same.
+            self._connection._parser.set_invalidation_push_handler(self._note)  # noqa: SLF001
             if self._greet()[b"mode"] == b"cluster":
                 raise UsageError(
                     f"{self._server_name} is a node of Redis Cluster, which cannot be followed: stop the programs that "

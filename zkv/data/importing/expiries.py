@@ -12,7 +12,7 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from zkv.client.arguments import TTL_LIMIT_S
+from zkv.client.internal.keys import TTL_LIMIT_S
 from zkv.data.importing.records import BadInput, ReadOptions, ttl_to_ms
 from zkv.errors import UsageError
 from zkv.values.codes import short

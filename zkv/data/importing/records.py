@@ -6,9 +6,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import combinations
 from typing import Any, NamedTuple
 
-from zkv.client.arguments import TTL_LIMIT_S
-from zkv.client.collections.stored_items import Item
-from zkv.client.results import Key
+from zkv.client.internal.items import Item
+from zkv.client.internal.keys import TTL_LIMIT_S, Key
 from zkv.core.key_names import KeyName
 from zkv.errors import UsageError
 from zkv.values import Wire

@@ -12,9 +12,8 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from zkv.client.arguments import TTL_LIMIT_S, checked_key
-from zkv.client.collections.stored_items import Item
-from zkv.client.namespaces import stored_key, user_key
+from zkv.client.internal.items import Item
+from zkv.client.internal.keys import TTL_LIMIT_S, checked_key, stored_key, user_key
 from zkv.core.namespaces import is_reserved, split
 from zkv.core.operations import PLAIN_VALUE
 from zkv.core.protocol import wire

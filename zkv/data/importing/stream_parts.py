@@ -9,8 +9,8 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterable, Iterator
 
-from zkv.client.streams.copies import Bounds, GroupPart, Item
-from zkv.client.streams.ids import id_text
+from zkv.client.internal.items import Item
+from zkv.client.internal.streams import Bounds, GroupPart, id_text
 from zkv.core.protocol.collections import EXPIRED_CAUSE
 from zkv.core.protocol.groups import GROUP_NAME_BYTES, MAX_CONSUMERS, MAX_GROUPS, RUN_ENTRIES, PendingRun
 from zkv.core.protocol.streams import ZERO_ID

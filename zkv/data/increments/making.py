@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from zkv.client.plans import FetchMap, Step
+from zkv.client.internal.plans import FetchMap, Step, run_plan
 from zkv.core.durations import Duration
 from zkv.data.dumping.barrier import Cut
 from zkv.data.dumping.cluster import Dumped, fetch_into, head_of
@@ -41,8 +41,7 @@ def back_up(
     arguments and the errors are those of `dumping.cluster.dump`.
     """
     steps = back_up_procedure(kv.manager, sink, baseline, cluster_ms=cluster_ms, date_ms=date_ms, timeout_s=timeout_s)
-    done: Baseline = kv._run(steps)
-    return done
+    return run_plan(kv, steps)
 
 
 def _date_rounded_up_ms() -> int:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from zkv.client.collections.elements import checked_number, packed_element, unpacked_element
-from zkv.client.collections.stored_items import Item
-from zkv.client.streams.ids import id_text, packed_id
+from zkv.client.internal.items import Item, checked_number, packed_element, unpacked_element
+from zkv.client.internal.streams import id_text, packed_id
 from zkv.core.protocol.collections import DEQUE, HASH, ID_BYTES, MAX_PRIORITY, QUEUE, SET, SORTED_SET, STREAM
 from zkv.data.json.states import cause_from_json, cause_to_json, flag_in, ms_in, number_in
 from zkv.data.json.types import from_json, to_json

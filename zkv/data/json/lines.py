@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from zkv.client.queues.layout import QueueKeys, queue_name
-from zkv.client.streams.copies import Bounds, GroupPart
+from zkv.client.internal.queues import QueueKeys, queue_name
+from zkv.client.internal.streams import Bounds, GroupPart
 from zkv.core.locations import checked_namespace
 from zkv.core.protocol.collections import KIND_NAMES, QUEUE, STREAM
 from zkv.core.text import CONTROLS

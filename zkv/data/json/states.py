@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from zkv.client.queues.causes import EXPIRED, JobError, error_of
+from zkv.client.internal.queues import EXPIRED, JobError, error_of
 from zkv.core.limits import TTL_LIMIT_MS
 from zkv.core.protocol.collections import CAUSE_BYTES, EXPIRED_CAUSE
 from zkv.errors import UsageError

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from zkv.client.streams.copies import Bounds, GroupPart
-from zkv.client.streams.ids import id_text, packed_id
+from zkv.client.internal.streams import Bounds, GroupPart, id_text, packed_id
 from zkv.core.limits import TTL_LIMIT_MS
 from zkv.core.protocol.groups import WORKERS, PendingRun
 from zkv.core.protocol.streams import ZERO_ID

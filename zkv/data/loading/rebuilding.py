@@ -5,19 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from zkv.client.collections.calls import result_of
-from zkv.client.collections.stored_items import JOB_LENGTH, Item, adding_call, replies_of
-from zkv.client.plans import Many
-from zkv.client.streams.copies import writing_calls
-from zkv.core import operations
-from zkv.core.client.calls import Call
+from zkv.client.internal.items import JOB_LENGTH, Item, adding_call
+from zkv.client.internal.stored_keys import read_collections
+from zkv.client.internal.streams import writing_calls
 from zkv.core.durations import Duration
 from zkv.core.key_names import name_of
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import MAX_ITEMS, NAME_BYTES, PAGE_BYTES, STREAM
 from zkv.core.protocol.groups import StreamInfo
 from zkv.core.protocol.streams import ZERO_ID
-from zkv.core.shardmap import ShardMap
 from zkv.data.loading.batches import stored_size
 from zkv.errors import TooLarge
 
@@ -49,16 +45,8 @@ class Copy(NamedTuple):
 
 def unused_streams(kv: Client, keys: Sequence[str | bytes], timeout_s: Duration | None = None) -> set[str | bytes]:
     """Return those of some stored keys that hold a stream which has never had an entry."""
-
-    def finish(call: Call, shard_map: ShardMap) -> set[str | bytes]:
-        replies = zip(keys, replies_of(call, kv.manager), strict=True)
-        infos = {key: result_of(reply, key, shard_map) for key, reply in replies if reply.status != wire.WRONG_TYPE}
-        return {key for key, info in infos.items() if info and StreamInfo(*info).last == ZERO_ID}
-
-    if not keys:
-        return set()
-    values = [wire.pack([(operations.COLLECTION, wire.pack(("stream.info",)), 0)])] * len(keys)
-    return set(kv._run(Many(operations.EVALUATE, keys, finish, values=values, stored=True, timeout_s=timeout_s)))
+    infos = zip(keys, read_collections(kv, "stream.info", keys, timeout_s), strict=True)
+    return {key for key, info in infos if info and StreamInfo(*info).last == ZERO_ID}
 
 
 def check_item_name(key: str | bytes, kind: int, item: Item) -> None:

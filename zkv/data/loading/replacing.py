@@ -10,9 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Any, Final
 
-from zkv.client.collections.calls import call_failure, result_of
-from zkv.client.plans import Many, Pause, Procedure
-from zkv.client.translate import replies_of
+from zkv.client.internal.plans import Many, Pause, Procedure, call_failure, replies_of, result_of
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.results import OpResult

@@ -15,9 +15,9 @@ from itertools import chain, compress, islice
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from zkv.client.collections.stored_items import replies_of
-from zkv.client.namespaces import stored_key
-from zkv.client.plans import FetchMap, Many
+from zkv.client.internal.keys import stored_key
+from zkv.client.internal.plans import Many, fetch_map, run_plan
+from zkv.client.internal.stored_keys import read_values
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.gateway_keys import is_pubsub
@@ -79,7 +79,7 @@ class RoomCheck:
 
     def _ask_primaries(self) -> tuple[ShardMap, dict[tuple[str, int], Room]]:
         """Return the map, and the room by namespace and node. Silent nodes are omitted."""
-        shard_map: ShardMap = self._kv._run(FetchMap(None))
+        shard_map = fetch_map(self._kv)
         shards = {shard.primary: at for at, shard in enumerate(shard_map.shards) if shard.replicas}
         rooms: dict[tuple[str, int], Room] = {}
 
@@ -91,7 +91,7 @@ class RoomCheck:
             keys = [stored_key(name or None, "")] * len(shards)
             zeros = [0] * len(shards)
             plan = Many(operations.ROOM, keys, finish, operands=zeros, shards=list(shards.values()), stored=True)
-            found = self._kv._run(plan)
+            found = run_plan(self._kv, plan)
             rooms |= {(name, node): room for node, room in found.items()}
             shards = {node: shard for node, shard in shards.items() if node in found}
             if not shards:
@@ -118,11 +118,10 @@ class RoomCheck:
 
     def _read(self, op: int, writes: Sequence[_Write]) -> list[Any]:
         keys = [write.key for write in writes]
-        plan = Many(op, keys, lambda call, _: replies_of(call, self._kv.manager), stored=True)
-        if op == operations.SIZE:
-            plan.operands = [0] * len(keys)
-            plan.shards = [shard_of(key, len(self._map.shards)) for key in keys]
-        return [reply.value for reply in self._kv._run(plan)]
+        if op != operations.SIZE:
+            return read_values(self._kv, op, keys)
+        shards = [shard_of(key, len(self._map.shards)) for key in keys]
+        return read_values(self._kv, op, keys, operands=[0] * len(keys), shards=shards)
 
     # --- before the load ----------------------------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any, Final
 
-from zkv.client.collections.stored_items import Item
+from zkv.client.internal.items import Item
 from zkv.core import operations
 from zkv.core.keys import NUMBER_BYTES, member_prefix
 from zkv.core.namespaces import Key

@@ -8,10 +8,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import chain, compress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from zkv.client.collections.calls import result_of
-from zkv.client.operations.raw_ops import raise_errors, raw_plan
-from zkv.client.plans import FetchMap, Many
-from zkv.client.translate import error_of, rejection_of
+from zkv.client.internal.plans import Many, error_of, fetch_map, rejection_of, result_of, run_plan
+from zkv.client.internal.stored_keys import execute
 from zkv.core import operations
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
@@ -138,7 +136,7 @@ class Writer:
         replacer = Replacer(
             self._kv.manager, self._now_ms, self._tally, if_absent=self._if_absent, timeout_s=self._timeout_s
         )
-        self._kv._run(replacer.write(chain([first], copies)))
+        run_plan(self._kv, replacer.write(chain([first], copies)))
 
     def _unexpired(self, collections: Iterable[Copy]) -> Iterator[Copy]:
         for copy in collections:
@@ -152,10 +150,9 @@ class Writer:
         kv = self._kv
         timeout_s = self._timeout_s
         for collection, call, keys in jobs.calls():
-            plan = raw_plan(kv, operations.COLLECTION, [collection], values=[call], timeout_s=timeout_s, stored=True)
             with self._tally.sending(keys):
-                (reply,) = raise_errors(kv._run(plan))
-                result_of(reply, collection, kv._run(FetchMap(timeout_s)))
+                (reply,) = execute(kv, operations.COLLECTION, [collection], values=[call], timeout_s=timeout_s)
+                result_of(reply, collection, fetch_map(kv, timeout_s))
             self._tally.settle(keys, Loaded(keys=keys))
         if jobs.clocks:
             self._tally.settle(0, Loaded(keys=jobs.clocks))
@@ -218,7 +215,7 @@ class _BatchWriter:
                 stored=True,
             )
             try:
-                outcome = self._kv._run(plan)
+                outcome = run_plan(self._kv, plan)
             except ZkvError as error:
                 outcome = outcome._replace(unknown=len(put.keys), error=error)
         return outcome._replace(loaded=outcome.loaded._replace(expired=put.expired))

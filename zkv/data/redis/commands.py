@@ -11,10 +11,8 @@ from typing import Any, Final
 
 import msgpack
 
-from zkv.client.collections.elements import unpacked_element
-from zkv.client.collections.stored_items import Item
-from zkv.client.streams.copies import Bounds, GroupPart, id_beside
-from zkv.client.streams.ids import id_text
+from zkv.client.internal.items import Item, unpacked_element
+from zkv.client.internal.streams import Bounds, GroupPart, id_beside, id_text
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import DEQUE, HASH, SET, SORTED_SET, STREAM
 from zkv.core.protocol.groups import PendingRun

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from zkv.client.streams.copies import Bounds, GroupPart, Item, id_beside
-from zkv.client.streams.ids import id_text, packed_id
+from zkv.client.internal.items import Item
+from zkv.client.internal.streams import Bounds, GroupPart, id_beside, id_text, packed_id
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE, PendingRun
 from zkv.data.redis.server import RedisServer
 

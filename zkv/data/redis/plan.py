@@ -17,8 +17,8 @@ from typing import Final, NamedTuple
 
 import msgpack
 
-from zkv.client.caching import functions as caching
-from zkv.client.collections.stored_items import Item
+from zkv.client.internal.items import Item
+from zkv.client.internal.recipes import CACHE_PREFIX
 from zkv.core.key_names import LINE_PREFIX, KeyName
 from zkv.core.protocol import wire
 from zkv.data.dump_source.selection import is_coordination_entry
@@ -222,6 +222,6 @@ def _is_own(record: Record) -> bool:
     key = record.key
     if isinstance(key, tuple):
         return isinstance(key[0], str) and key[0].startswith("zkv:")
-    if isinstance(key, str) and key.startswith((LINE_PREFIX, caching.PREFIX)):
+    if isinstance(key, str) and key.startswith((LINE_PREFIX, CACHE_PREFIX)):
         return True
     return is_coordination_entry(key, record.value)

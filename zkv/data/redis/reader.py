@@ -17,12 +17,10 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from zkv.client.arguments import TTL_LIMIT_S
-from zkv.client.collections.base import parts_of
-from zkv.client.collections.elements import packed_element
-from zkv.client.collections.stored_items import Item
-from zkv.client.streams.copies import Bounds, id_beside
-from zkv.client.streams.ids import id_text
+from zkv.client.internal.collections import parts_of
+from zkv.client.internal.items import Item, packed_element
+from zkv.client.internal.keys import TTL_LIMIT_S
+from zkv.client.internal.streams import Bounds, id_beside, id_text
 from zkv.core.key_names import KeyName
 from zkv.core.protocol.collections import DEQUE, HASH, SET, SORTED_SET, STREAM
 from zkv.core.protocol.streams import ZERO_ID

@@ -15,7 +15,8 @@ from typing import Any, Final
 
 from xxhash import xxh3_64, xxh3_64_digest, xxh3_64_intdigest
 
-from zkv.client.streams.copies import Bounds, GroupPart, Item
+from zkv.client.internal.items import Item
+from zkv.client.internal.streams import Bounds, GroupPart
 from zkv.core.gateway_keys import is_pubsub
 from zkv.core.key_names import name_of
 from zkv.core.protocol import wire

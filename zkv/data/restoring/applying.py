@@ -11,9 +11,8 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from zkv.client.collections.calls import result_of
-from zkv.client.operations.raw_ops import raise_errors, raw_plan
-from zkv.client.plans import FetchMap
+from zkv.client.internal.plans import fetch_map, result_of, run_plan
+from zkv.client.internal.stored_keys import try_execute
 from zkv.core import operations
 from zkv.core.namespaces import Key
 from zkv.core.protocol import wire
@@ -101,7 +100,7 @@ class Applier:
             replacer = Replacer(self._kv.manager, self._now_ms, self._tally, if_absent=True, timeout_s=None)
             replacer.on_replaced = self._changes.note_written
             expired: list[Key] = []
-            self._kv._run(replacer.write(self._conditional(reading.collections, expired)))
+            run_plan(self._kv, replacer.write(self._conditional(reading.collections, expired)))
             self._delete(expired)
 
     def _conditional(self, copies: Iterable[Copy], expired: list[Key]) -> Iterator[Copy]:
@@ -138,7 +137,7 @@ class Applier:
         if not keys:
             return []
         with self._tally.sending(len(keys)):
-            replies = self._kv._run(raw_plan(self._kv, op, keys, stored=True, **columns))
+            replies = try_execute(self._kv, op, keys, **columns)
         errors = [reply for reply in replies if isinstance(reply, ZkvError)]
         unmet = [at for at, reply in enumerate(replies) if getattr(reply, "status", None) == wire.UNMET]
         done = Loaded(keys=len(keys) - len(errors) - len(unmet))
@@ -160,10 +159,11 @@ class Applier:
             return condition
         kv = self._kv
         call = wire.pack([(operations.COLLECTION, wire.pack(("stream.info",)), 0)])
-        (reply,) = kv._run(raw_plan(kv, operations.EVALUATE, [key], values=[call], stored=True))
+        (reply,) = try_execute(kv, operations.EVALUATE, [key], values=[call])
         if isinstance(reply, WrongType):
             return operations.MISSING_VERSION
-        (reply,) = raise_errors([reply])
-        info = result_of(reply, key, kv._run(FetchMap(None)))
+        if isinstance(reply, ZkvError):
+            raise reply
+        info = result_of(reply, key, fetch_map(kv))
         has_no_new_entry = info and StreamInfo(*info).last == condition
         return int(reply.version) if has_no_new_entry else operations.MISSING_VERSION

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Final, NamedTuple
 
-from zkv.client.streams.copies import Bounds
+from zkv.client.internal.streams import Bounds
 from zkv.core.key_names import namespace_of
 from zkv.core.namespaces import Key
 from zkv.core.operations import MISSING_VERSION, PLAIN_VALUE

@@ -5,8 +5,8 @@ from __future__ import annotations
 from itertools import zip_longest
 from typing import Any, Final
 
-from zkv.client.collections.stored_items import JOB_LENGTH, Item
-from zkv.client.streams.copies import Bounds, GroupPart, id_beside
+from zkv.client.internal.items import JOB_LENGTH, Item
+from zkv.client.internal.streams import Bounds, GroupPart, id_beside
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import QUEUE, STREAM
 from zkv.core.protocol.streams import MAX_ID

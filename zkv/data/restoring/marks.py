@@ -9,8 +9,8 @@ import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zkv.client.namespaces import stored_key
-from zkv.client.operations.raw_ops import raise_errors, raw_plan
+from zkv.client.internal.keys import stored_key
+from zkv.client.internal.stored_keys import execute
 from zkv.core import operations
 from zkv.core.namespaces import Key
 from zkv.data.format.restore_marks import MARK_OF_ALL, RESTORE_MARK
@@ -52,10 +52,9 @@ def key_of(namespace: str | None) -> Key:
 
 def put(kv: Client, key: Key, mark: Mark) -> None:
     """Store a mark. Raises ZkvError."""
-    raise_errors(kv._run(raw_plan(kv, operations.PUT, [key], values=[json.dumps(mark._asdict())], stored=True)))
+    execute(kv, operations.PUT, [key], values=[json.dumps(mark._asdict())])
 
 
 def delete(kv: Client, keys: list[Key]) -> None:
     """Delete marks. Raises ZkvError."""
-    if keys:
-        raise_errors(kv._run(raw_plan(kv, operations.DELETE, keys, stored=True)))
+    execute(kv, operations.DELETE, keys)

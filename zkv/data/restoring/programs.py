@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from zkv.client.operations.raw_ops import raise_errors, raw_plan
-from zkv.client.plans import FetchMap
+from zkv.client.internal.plans import fetch_map
+from zkv.client.internal.stored_keys import execute
 from zkv.core import operations
 from zkv.core.node.execution.validation import PAGES_LIMIT
 from zkv.core.shardmap import shard_of
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
 
 def awaited(kv: Client, changes: Changes) -> Iterator[Change]:
     """Yield the changes of the collections for which idle workers wait. They would take the restored items at once."""
-    shard_count = len(kv._run(FetchMap(None)).shards)
+    shard_count = len(fetch_map(kv).shards)
     collections = (change for change in changes.each() if change.kind != operations.PLAIN_VALUE)
     while page := list(islice(collections, PAGES_LIMIT)):
         keys = [change.key for change in page]
         shards = [shard_of(key, shard_count) for key in keys]
-        plan = raw_plan(kv, operations.WAITERS, keys, operands=[0] * len(keys), shards=shards, stored=True)
-        for change, reply in zip(page, raise_errors(kv._run(plan)), strict=True):
+        replies = execute(kv, operations.WAITERS, keys, operands=[0] * len(keys), shards=shards)
+        for change, reply in zip(page, replies, strict=True):
             if reply.value:
                 yield change
 
@@ -38,7 +38,7 @@ def outdated(kv: Client, changes: Changes) -> Iterator[Change]:
     """Yield the changes whose keys have a new version, as after a program has written the same value again."""
     versioned = (change for change in changes.each() if isinstance(change.condition, int))
     while page := list(islice(versioned, BATCH_KEYS)):
-        plan = raw_plan(kv, operations.EXISTS, [change.key for change in page], stored=True)
-        for change, reply in zip(page, raise_errors(kv._run(plan)), strict=True):
+        replies = execute(kv, operations.EXISTS, [change.key for change in page])
+        for change, reply in zip(page, replies, strict=True):
             if reply.value and reply.version != change.condition:
                 yield change

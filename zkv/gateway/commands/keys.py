@@ -8,7 +8,8 @@ from math import inf
 from typing import Any, Final
 
 from zkv import AsyncTransaction
-from zkv.client.for_gateway import DateReader, date_of, expires_ms, moving_to
+from zkv.client.internal.expiries import DateReader, date_of, expires_ms
+from zkv.client.internal.transactions import moving_to
 from zkv.gateway import limits
 from zkv.gateway.commands.copies import copy_key
 from zkv.gateway.commands.splitting import after_first_step

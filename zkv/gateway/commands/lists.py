@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from zkv import AsyncClient, AsyncTransaction
-from zkv.client import for_gateway
+from zkv.client.internal.collections import as_stored, pop_text
 from zkv.core.protocol.collections import MAX_ITEMS
 from zkv.gateway import limits
 from zkv.gateway.commands.names import sought
@@ -89,7 +89,7 @@ def linsert(session: Session, key: bytes, where: bytes, pivot: bytes, value: byt
     async def run(tx: AsyncTransaction) -> Reply:
         deque = tx.deque(name)
         try:
-            index = await deque.index(for_gateway.as_stored(sought(pivot)))
+            index = await deque.index(as_stored(sought(pivot)))
         except ValueError as error:
             if type(error) is not ValueError:  # some errors of zkv are ValueErrors
                 raise
@@ -207,7 +207,7 @@ def lpos(session: Session, key: bytes, value: bytes, *options: bytes) -> Plan:
 def lrem(session: Session, key: bytes, count: bytes, value: bytes) -> Plan:
     name = stored(key)
     most = integer(count)
-    wanted = for_gateway.as_stored(sought(value))
+    wanted = as_stored(sought(value))
     call = KeyCommand(name, lambda kv: kv.deque(name).discard(wanted, abs(most) or None, reverse=most < 0), int)
     if 0 < abs(most) <= limits.ATOMIC_ENTRIES:
         return removal(call)
@@ -264,7 +264,7 @@ def move(session: Session, source: Name, target: Name, from_left: bool, to_left:
             return kv.deque(target).extendleft(values) if to_left else kv.deque(target).extend(values)
 
         def pop(kv: Any) -> Any:
-            return for_gateway.pop_text(kv.deque(source), left=from_left)
+            return pop_text(kv.deque(source), left=from_left)
 
         reply = _only(values)
         if reply is not None and not session.quick_runs.buffer(tx, push, pop):

@@ -6,7 +6,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from zkv import AsyncClient, AsyncTransaction
-from zkv.client.for_gateway import HELD_TIMEOUT_S, qualified_key
+from zkv.client.internal.keys import qualified_key
+from zkv.client.internal.serving import HELD_TIMEOUT_S
 from zkv.core.gateway_keys import MESSAGES
 from zkv.errors import AccessDenied, ZkvError
 from zkv.gateway import limits

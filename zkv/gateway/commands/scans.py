@@ -12,8 +12,8 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from zkv import AsyncClient, AsyncTransaction
-from zkv.client import for_gateway
-from zkv.client.for_gateway import Announcement, Flush, Scan
+from zkv.client.internal.plans import run_plan
+from zkv.client.internal.scans import Announcement, Flush, Scan, keys_from, next_pages
 from zkv.core.protocol.wire import SCAN_COUNT, SCAN_KEYS
 from zkv.errors import AccessDenied, ZkvError
 from zkv.gateway import limits
@@ -112,7 +112,7 @@ async def _all_pages(kv: AsyncClient, *prefixes: Name) -> AsyncIterator[list[byt
     for prefix in prefixes:
         progress = Scan(SCAN_KEYS, prefix)
         while not progress.done:
-            for page in await for_gateway.next_pages(kv, progress):
+            for page in await next_pages(kv, progress):
                 names = _visible(page.keys)
                 if names:
                     yield names
@@ -127,7 +127,7 @@ async def _count_binary_keys(kv: AsyncClient) -> int:
     progress = Scan(SCAN_COUNT, b"")
     total = 0
     while not progress.done:
-        for page in await for_gateway.next_pages(kv, progress):
+        for page in await next_pages(kv, progress):
             total += sum(page.values)
     return total
 
@@ -145,7 +145,7 @@ async def _flush(name: str, databases: Sequence[AsyncClient]) -> Reply:
         for prefix, selects in ("", None), (b"", _is_visible):
             flush = Flush(prefix, selects=selects, announcement=announcement)
             flushes.append(flush)
-            deleted += await for_gateway.run_procedure(kv, flush.run(kv))
+            deleted += await run_plan(kv, flush.run(kv))
         return deleted
 
     try:
@@ -217,7 +217,7 @@ async def _sample(kv: AsyncClient, prefix: Name) -> tuple[list[bytes], float]:
     passed = 0
     names: dict[bytes, None] = {}
     while passed < _BYTES_KEYS and len(names) < _SAMPLED_KEYS:
-        keys, following = await for_gateway.keys_from(kv, prefix, cursor, _SAMPLED_KEYS)
+        keys, following = await keys_from(kv, prefix, cursor, _SAMPLED_KEYS)
         names |= dict.fromkeys(_visible(keys))
         passed += (following or _BYTES_KEYS) - cursor
         cursor = following

@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, Final
 
 from zkv import AsyncTransaction
-from zkv.client import for_gateway
+from zkv.client.internal.transactions import any_exists
 from zkv.errors import UsageError, WrongType
 from zkv.gateway import limits, table
 from zkv.gateway.accounts import Account
@@ -200,7 +200,7 @@ class _Run:
     async def _execute(self, name: bytes, plan: Plan) -> Reply:
         if name in _COUNTING_KEYS and type(plan) is KeyCommands and len(plan.calls) < limits.PARALLEL_COMMANDS:
             with suppress(UsageError, WrongType):  # the command reports its own errors
-                await for_gateway.any_exists(self._tx, keys_of(plan))  # reads them all in one round trip
+                await any_exists(self._tx, keys_of(plan))  # reads them all in one round trip
         return await execute_inside(plan, self._tx)
 
     def _buffer(self, plan: Plan) -> bool:

@@ -12,7 +12,7 @@ from math import inf
 from typing import Final
 
 from zkv import __version__
-from zkv.client import for_gateway
+from zkv.client.internal.cluster import fewest_backups
 from zkv.gateway import limits
 from zkv.gateway.execution.plans import Action, Plan, TransactionCommand
 from zkv.gateway.formats.data import integer
@@ -196,7 +196,7 @@ def wait(session: Session, replicas: bytes, timeout_ms: bytes) -> Plan:
     if integer(timeout_ms, "ERR timeout is not an integer or out of range") < 0:
         raise CommandError("ERR timeout is negative")
     # The reply counts only replicas that had each write before it was acknowledged, so there is nothing to wait for.
-    return Action(lambda: for_gateway.fewest_backups(session.database.client))
+    return Action(lambda: fewest_backups(session.database.client))
 
 
 @command("config|get", "noscript", keys=NO_KEYS)

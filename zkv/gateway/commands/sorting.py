@@ -13,7 +13,7 @@ from math import isinf
 from typing import Any, Final
 
 from zkv import AsyncTransaction
-from zkv.client.for_gateway import checked_key
+from zkv.client.internal.keys import checked_key
 from zkv.errors import UsageError, WrongType
 from zkv.gateway import limits
 from zkv.gateway.commands.copies import opened, stored_in

@@ -10,15 +10,9 @@ from collections.abc import Container, Sequence
 from contextlib import suppress
 from itertools import groupby
 
-from zkv.client.for_gateway import (
-    UNWATCHED,
-    WatchedKeyChanged,
-    WatchedKeys,
-    checked_key,
-    observe,
-    run_procedure,
-    stored_key,
-)
+from zkv.client.internal.keys import checked_key, stored_key
+from zkv.client.internal.plans import run_plan
+from zkv.client.internal.transactions import UNWATCHED, WatchedKeyChanged, WatchedKeys, observe
 from zkv.core.limits import TRANSACTION_KEYS
 from zkv.errors import ConditionFailed, ZkvError
 from zkv.gateway import limits
@@ -218,7 +212,7 @@ def watch(session: Session, key: bytes, *keys: bytes) -> Plan:
         waited_s = min(now_s() - began_s, MAX_WAIT_S) if session.retry_turn else 0.0
         left_s = client.timeout_s - waited_s
         reads = await session.database.watch_retries.read(
-            new, session.retry_turn, began_s, lambda unread: run_procedure(client, observe(client, unread, left_s))
+            new, session.retry_turn, began_s, lambda unread: run_plan(client, observe(client, unread, left_s))
         )
         session.watched.update(reads)
         return OK

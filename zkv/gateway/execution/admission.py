@@ -24,7 +24,8 @@ from itertools import islice
 from math import inf
 from typing import Final
 
-from zkv.client.for_gateway import EXTRA_TIME, HELD_TIMEOUT_S
+from zkv.client.internal.serving import HELD_TIMEOUT_S
+from zkv.client.internal.transactions import EXTRA_TIME
 from zkv.errors import TimedOut, Unavailable
 from zkv.gateway import limits
 from zkv.gateway.formats.data import Name

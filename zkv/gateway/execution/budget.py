@@ -11,7 +11,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 
-from zkv.client.for_gateway import ALLOWANCE, Allowance
+from zkv.client.internal.serving import ALLOWANCE
+from zkv.core.client.results import Allowance
 from zkv.core.columns import types_in
 from zkv.errors import TooLarge
 from zkv.gateway import limits

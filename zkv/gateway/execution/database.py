@@ -17,15 +17,19 @@ from math import inf
 from typing import Any, Final
 
 from zkv import AsyncClient, AsyncPipeline, AsyncTransaction
-from zkv.client import for_gateway
-from zkv.client.for_gateway import (
+from zkv.client.internal.cluster import has_one_shard
+from zkv.client.internal.keys import StoredKey, checked_key
+from zkv.client.internal.serving import HELD_TIMEOUT_S, has_silent_primary, is_key_silent, is_silent, longest_wait_s
+from zkv.client.internal.transactions import (
     BRIEF_PREPARE_S,
-    HELD_TIMEOUT_S,
     UNWATCHED,
-    StoredKey,
     WatchedKeyChanged,
     WatchedKeys,
-    checked_key,
+    atomic_pipeline,
+    extend_deadline,
+    keep_deleted_puts,
+    put_atomically,
+    transact_on,
 )
 from zkv.core.limits import TRANSACTION_KEYS
 from zkv.errors import ConditionFailed, TimedOut, TooLarge, UsageError, WrongType, ZkvError
@@ -67,7 +71,7 @@ async def _until(
 
     def check() -> None:
         nonlocal timer
-        left_s = until_s + for_gateway.extend_deadline(tx) / 1000 - now_s()
+        left_s = until_s + extend_deadline(tx) / 1000 - now_s()
         if left_s > 0:
             timer = loop.call_later(min(left_s, limits.DEADLINE_S), check)
         else:
@@ -226,16 +230,16 @@ class Database:
 
     def check_stall(self) -> bool:
         """Return whether a primary is silent, or keeps a request waiting, for example because it has lost a backup."""
-        if for_gateway.is_silent(self.client) or for_gateway.longest_wait_s(self.client) > limits.DEADLINE_S / 4:
+        if is_silent(self.client) or longest_wait_s(self.client) > limits.DEADLINE_S / 4:
             self.stalled_s = now_s()
             return True
         return False
 
     def _any_silent(self, keys: Sequence[Name]) -> bool:
         """Return whether the primary of any of these keys is silent."""
-        if not for_gateway.has_silent_primary(self.client):
+        if not has_silent_primary(self.client):
             return False
-        return any(for_gateway.is_key_silent(self.client, key) for key in valid_keys(keys))
+        return any(is_key_silent(self.client, key) for key in valid_keys(keys))
 
     async def wait_for_writes(self, plans: Iterable[Plan]) -> None:
         """Wait until the earlier writes to the first keys of these plans are committed, or until that fails."""
@@ -332,7 +336,7 @@ class Database:
         """Return whether calls normally take one short request: a single call, or a few reads in one shard."""
         if len(calls) == 1:
             return calls[0].is_direct
-        if len(calls) > limits.RUN_COMMANDS or not for_gateway.has_one_shard(self.client):
+        if len(calls) > limits.RUN_COMMANDS or not has_one_shard(self.client):
             return False
         return all(call.is_direct and not call.writes for call in calls)
 
@@ -406,14 +410,14 @@ class Database:
 
         async def run(tx: AsyncTransaction) -> Reply:
             tx.evaluate_writes()  # writes to collections return their results, which the replies need
-            for_gateway.keep_deleted_puts(tx)  # a WATCH must notice a key that is created and deleted again
+            keep_deleted_puts(tx)  # a WATCH must notice a key that is created and deleted again
             # A script waits for more than `tx`. A held command may wait long for its turn and its commit, but not here.
             run_until_s = now_s() + limits.DEADLINE_S if HELD_TIMEOUT_S.get() else until_s
             async with _until(run_until_s, tx, "its transaction did not finish in time", self.check_stall):
                 with limited_reads():
                     return await body(tx)
 
-        return await for_gateway.transact_on(self.client, valid, run, _timeout_s(until_s), watched)
+        return await transact_on(self.client, valid, run, _timeout_s(until_s), watched)
 
     async def _try_single(self, call: KeyCommand) -> list[Reply] | None:
         """Do what `_try_batch` does for one direct call, which is atomic by itself.
@@ -445,10 +449,10 @@ class Database:
                     timeout_s = BRIEF_PREPARE_S if is_pipeline else timeout_s
                     results = await self.get_all(keys, atomic=True, timeout_s=timeout_s) if keys else []
                 elif len(puts) == len(calls) <= PORTION_ITEMS:  # encoding more at once would hold up other connections
-                    await for_gateway.put_atomically(self.client, keys, puts, watched, timeout_s, waits=not is_pipeline)
+                    await put_atomically(self.client, keys, puts, watched, timeout_s, waits=not is_pipeline)
                     return [OK] * len(calls)
                 else:
-                    pipeline = for_gateway.atomic_pipeline(self.client, watched, timeout_s, waits=not is_pipeline)
+                    pipeline = atomic_pipeline(self.client, watched, timeout_s, waits=not is_pipeline)
                     results = await self._send_batch(pipeline, calls)
         except ZkvError as error:
             if _is_rejection(error):

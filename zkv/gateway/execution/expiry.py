@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from zkv import AsyncTransaction
-from zkv.client.for_gateway import Expiry
+from zkv.client.internal.expiries import Expiry
 from zkv.gateway import limits
 from zkv.gateway.execution.database import Database, execute_inside
 from zkv.gateway.execution.plans import DataPlan, TransactionCommand

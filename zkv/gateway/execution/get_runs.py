@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from zkv.client.for_gateway import BRIEF_PREPARE_S
+from zkv.client.internal.transactions import BRIEF_PREPARE_S
 from zkv.errors import ZkvError
 from zkv.gateway.execution.budget import first_replies, limited_reads
 from zkv.gateway.execution.database import Database, replies_to_failed_run

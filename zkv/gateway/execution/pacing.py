@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from math import inf
 from typing import Final, TypeVar
 
-from zkv.client.for_gateway import EXTRA_TIME
+from zkv.client.internal.transactions import EXTRA_TIME
 from zkv.core.limits import MIB
 from zkv.gateway import limits
 from zkv.runtime.clock import now_s

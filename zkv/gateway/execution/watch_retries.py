@@ -27,7 +27,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final, TypeGuard
 
-from zkv.client.for_gateway import KeyQueues, StoredKey, Ticket, WatchedKey, WatchedKeyChanged, WatchedKeys
+from zkv.client.internal.keys import StoredKey
+from zkv.client.internal.transactions import KeyQueues, Ticket, WatchedKey, WatchedKeyChanged, WatchedKeys
 from zkv.runtime.clock import now_ms, now_s
 
 TURN_S: Final = 0.1

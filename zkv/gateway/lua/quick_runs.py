@@ -12,8 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from zkv import AsyncTransaction
-from zkv.client import for_gateway
-from zkv.client.for_gateway import UnassignedIds, WatchedKeyChanged
+from zkv.client.internal.transactions import UnassignedIds, WatchedKeyChanged, buffer_writes
 from zkv.errors import TimedOut, Unavailable, ZkvError
 from zkv.gateway import limits
 
@@ -79,7 +78,7 @@ class QuickRuns:
 
     def buffer(self, tx: AsyncTransaction, *sends: Callable[[Any], Any]) -> bool:
         """Leave writes to the commit if the transaction has had a quick run. If this returns False, execute them."""
-        return bool(self._digests) and for_gateway.buffer_writes(tx, sends)
+        return bool(self._digests) and buffer_writes(tx, sends)
 
 
 def may_run_again(error: Exception) -> bool:

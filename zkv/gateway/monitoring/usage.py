@@ -13,7 +13,8 @@ from math import inf
 from typing import Final, NamedTuple
 
 from zkv import AsyncClient
-from zkv.client.for_gateway import read_rooms, read_usage, run_procedure
+from zkv.client.internal.cluster import read_rooms, read_usage
+from zkv.client.internal.plans import run_plan
 from zkv.core.protocol.usage import Keyspace, NodeTotals, NodeUsage, Room
 from zkv.core.shardmap import ShardMap
 from zkv.errors import AccessDenied, ZkvError
@@ -132,7 +133,7 @@ class UsageReader:
     async def _ask(self, client: AsyncClient) -> None:
         self._asked_s = now_s()
         try:
-            nodes, shard_map = await run_procedure(client, read_usage(client, self._namespaces))
+            nodes, shard_map = await run_plan(client, read_usage(client, self._namespaces))
             self._is_counting = any(node.is_counting for node in nodes)
             self._has_failed = False
             if nodes:
@@ -155,7 +156,7 @@ class UsageReader:
 
     async def _ask_about(self, client: AsyncClient, number: int) -> None:
         try:
-            self._rooms[number] = await run_procedure(client, read_rooms(client, self._namespaces[number]))
+            self._rooms[number] = await run_plan(client, read_rooms(client, self._namespaces[number]))
         except AccessDenied:
             self._rooms.pop(number, None)
 

@@ -23,7 +23,7 @@ from itertools import chain
 from typing import Any, Final, Protocol
 
 from zkv import AsyncFollower
-from zkv.client.for_gateway import Key
+from zkv.client.internal.keys import Key
 from zkv.core.gateway_keys import MESSAGES
 from zkv.core.prefix_tree import PrefixTree
 from zkv.core.shares import Shares

@@ -16,10 +16,10 @@ from typing import Any, Final, Self
 
 from celery import states
 
-from zkv.client.background.repetition import RETRY_S
-from zkv.client.translate import listed_values
-from zkv.client.waits.key_watch import KeyWatch
-from zkv.client.waits.polls import Row
+from zkv.client.internal.clients import codec_of
+from zkv.client.internal.plans import listed_values, run_plan
+from zkv.client.internal.recipes import RETRY_S
+from zkv.client.internal.waits import KeyWatch, Row
 from zkv.errors import TimedOut, Unavailable, WatchLost
 from zkv.runtime.clock import now_s
 
@@ -104,14 +104,14 @@ class ResultWait:
         self._replays = False
         if self._needs_watch:
             watch = KeyWatch(self._kv, keys)
-            self._kv._run(watch.start_steps(from_history=replays))
+            run_plan(self._kv, watch.start_steps(from_history=replays))
             self._watch = watch
         self._needs_watch = True
         values = self._backend.mget(keys) if len(keys) > 1 else [self._backend.get(keys[0])]
         current = {key: [value] for key, value in zip(keys, values, strict=True)}
         if self._watch is not None and replays:
             try:
-                self._kv._run(self._watch.catch_up_steps())
+                run_plan(self._kv, self._watch.catch_up_steps())
             except WatchLost:
                 self._stop_watch()
             else:
@@ -122,7 +122,7 @@ class ResultWait:
     def _await_changes(self, watch: KeyWatch, wait_s: float) -> dict[str, list[Any]]:
         if len(self.pending) > 1:
             time.sleep(min(PAUSE_PER_KEY_S * len(self.pending), MAX_PAUSE_S, wait_s))
-        return self._values_by_key(self._kv._run(watch.changes_steps(wait_s)))
+        return self._values_by_key(run_plan(self._kv, watch.changes_steps(wait_s)))
 
     def _values_by_key(self, rows: Sequence[Row]) -> dict[str, list[Any]]:
         """Return the values of each key since its last removal. The id of a forgotten task can be used again."""
@@ -131,7 +131,7 @@ class ResultWait:
             if stored is None:
                 values[key] = []
             else:
-                values.setdefault(key, []).extend(listed_values(self._kv._codec, [stored]))
+                values.setdefault(key, []).extend(listed_values(codec_of(self._kv), [stored]))
         return values
 
 

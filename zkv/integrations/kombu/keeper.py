@@ -12,8 +12,9 @@ from math import inf
 from multiprocessing.util import Finalize
 from typing import Final, TypeVar
 
-from zkv.client.background.repetition import RETRY_S
-from zkv.client.queues import Job, WorkQueue
+from zkv import Job, WorkQueue
+from zkv.client.internal.claims import claim_end_s, queue_of
+from zkv.client.internal.recipes import RETRY_S
 from zkv.errors import TimedOut, Unavailable, ZkvError
 from zkv.integrations.kombu.topology import Topology, logger
 from zkv.runtime.clock import now_s
@@ -115,12 +116,13 @@ class Keeper:
 
     def _extend_due_jobs(self) -> None:
         due_s = now_s() + self._hide_s * 3 / 4
-        due = {tag: job for tag, job in self._jobs.copy().items() if job._due_s < due_s}
-        overdue = {tag: job for tag, job in due.items() if job._due_s < now_s()}
+        due = {tag: job for tag, job in self._jobs.copy().items() if claim_end_s(job) < due_s}
+        overdue = {tag: job for tag, job in due.items() if claim_end_s(job) < now_s()}
         for queue, jobs in _by_queue(due.values()).items():
             with suppress(ZkvError):
                 self.with_retries(partial(queue.extend, *jobs))
-                lost = [tag for tag, job in overdue.items() if job._queue.name == queue.name and job._due_s < due_s]
+                of_queue = {tag: job for tag, job in overdue.items() if queue_of(job).name == queue.name}
+                lost = [tag for tag, job in of_queue.items() if claim_end_s(job) < due_s]
                 count = sum(self._jobs.pop(tag, None) is not None for tag in lost)
                 if count:
                     logger.warning(
@@ -135,5 +137,5 @@ def _by_queue(jobs: Iterable[Job]) -> dict[WorkQueue, list[Job]]:
     """Group jobs by their queue, which may be represented by several objects."""
     groups: dict[str, list[Job]] = {}
     for job in jobs:
-        groups.setdefault(job._queue.name, []).append(job)
-    return {group[0]._queue: group for group in groups.values()}
+        groups.setdefault(queue_of(job).name, []).append(job)
+    return {queue_of(group[0]): group for group in groups.values()}

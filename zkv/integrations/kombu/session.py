@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from zkv.client.background.forks import this_process
+from zkv.client.internal.recipes import this_process
 from zkv.integrations.kombu.event_loop import LoopAdapter
 from zkv.integrations.kombu.keeper import Keeper
 from zkv.integrations.kombu.messages import RawMessage

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from kombu.transport import virtual
 
 from zkv import __version__
-from zkv.client.background.forks import this_process
+from zkv.client.internal.recipes import this_process
 from zkv.core.durations import seconds
 from zkv.core.endpoints import DEFAULT_PORT
 from zkv.errors import TimedOut, Unavailable, UsageError
@@ -87,7 +87,7 @@ class Transport(virtual.Transport):
             raise UsageError(f"the transport option global_keyprefix must be a str, not {self.key_prefix!r}")
         if self.queue_order not in QUEUE_ORDERS:
             raise UsageError(f"queue_order_strategy must be one of {', '.join(QUEUE_ORDERS)}, not {self.queue_order!r}")
-        self._priorities = Priorities(given)
+        self.priorities = Priorities(given)
         warn_of_redis_options(logger, given)
         self._session = self._new_session()
         enable_mingle_and_gossip(self.driver_type)

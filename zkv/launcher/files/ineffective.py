@@ -22,7 +22,7 @@ def ineffective_options(given: Options, spec: ClusterSpec, *, has_data_dir: bool
     if given.settings.get("eviction", "none") != "none" and not settings.memory_limit_bytes:
         yield "without a --memory-limit, --eviction affects only the namespaces that have a quota"
     if "timeout_limit_ms" in given.settings:
-        from zkv.client.options import DEFAULT_TIMEOUT_S  # imported late, because commands must start quickly
+        from zkv.client.internal.clients import DEFAULT_TIMEOUT_S  # imported late, because commands must start quickly
 
         if settings.timeout_limit_ms < 1000 * DEFAULT_TIMEOUT_S:
             yield f"--timeout-limit-ms makes clients fail unless they lower their timeout of {DEFAULT_TIMEOUT_S:g} s"

@@ -12,10 +12,9 @@ from typing import Final, NamedTuple
 
 from nicegui import ui
 
-from zkv.client.queues.inspection import JobInfo, QueueInspector
-from zkv.client.queues.listing import GroupId, QueueId
-from zkv.client.results import Key
-from zkv.client.streams.inspection import GroupInspector
+from zkv.client.internal.inspection import GroupInspector, JobInfo, QueueInspector
+from zkv.client.internal.keys import Key
+from zkv.client.internal.listing import GroupId, QueueId
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import STATES
 from zkv.errors import UsageError

@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from zkv.client.namespaces import user_key
-from zkv.client.results import StoredKey
+from zkv.client.internal.keys import StoredKey, user_key
 from zkv.core.namespaces import split
 from zkv.errors import UsageError
 from zkv.monitor.web.dialogs import Dialogs, Field

@@ -10,10 +10,8 @@ from itertools import islice
 from typing import Any, Final
 
 from zkv.client import Client
-from zkv.client.arguments import checked_key
-from zkv.client.namespaces import stored_key
-from zkv.client.results import Key, StoredKey
-from zkv.client.scans.scan import Scan
+from zkv.client.internal.keys import Key, StoredKey, checked_key, stored_key
+from zkv.client.internal.scans import Scan, next_pages
 from zkv.core.key_names import name_of
 from zkv.core.keys import TUPLE_PREFIX, partitions_starting_with
 from zkv.core.locations import NAMESPACE
@@ -104,7 +102,7 @@ class KeyListing:
             while self._scans and len(self._keys) < count and now_s() < until_s:
                 scan = self._scans[0]
                 stripped = split(scan.prefix)[0]  # a page omits the namespace that the prefix names
-                found = (stored_key(stripped, key) for page in self._kv._next_pages(scan) for key in page.keys)
+                found = (stored_key(stripped, key) for page in next_pages(self._kv, scan) for key in page.keys)
                 self._keys.update(dict.fromkeys(sorted(filter(self._matches, found))))
                 if scan.done:
                     del self._scans[0]

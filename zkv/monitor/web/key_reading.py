@@ -11,13 +11,11 @@ from math import ceil, inf
 from typing import Any, Final, NamedTuple
 
 from zkv.client import Client
-from zkv.client.arguments import checked_key
-from zkv.client.collections.elements import unpacked_element
-from zkv.client.collections.stored_items import Item, ItemPages
-from zkv.client.queues.inspection import QueueInspector
-from zkv.client.queues.layout import queue_name
-from zkv.client.results import Key
-from zkv.client.streams.ids import id_text
+from zkv.client.internal.inspection import QueueInspector
+from zkv.client.internal.items import Item, ItemPages, unpacked_element
+from zkv.client.internal.keys import Key, checked_key
+from zkv.client.internal.queues import queue_name
+from zkv.client.internal.streams import id_text
 from zkv.core.key_names import shortened
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import DEQUE, HASH, KIND_NAMES, QUEUE, SET, STATES, STREAM, header_of

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 
 from nicegui import ui
 
-from zkv.client.namespaces import user_key
-from zkv.client.results import StoredKey
+from zkv.client.internal.keys import StoredKey, user_key
+from zkv.client.internal.scans import count_all
 from zkv.core.key_names import name_of, shortened
 from zkv.core.namespaces import split
 from zkv.core.protocol.collections import DEQUE, SORTED_SET, STREAM
@@ -95,7 +95,7 @@ class KeysSection:
 
     def _count(self, namespace: str | None) -> int:
         if namespace is None:
-            return self._namespaces.kv._count_all()
+            return count_all(self._namespaces.kv)
         with self._namespaces.client(namespace) as kv:
             return kv.count("") + kv.count(b"") + kv.count(())
 

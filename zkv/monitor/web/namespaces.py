@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from zkv.client import Client
+from zkv.client.internal.clients import secret_of, set_codec
 from zkv.monitor.observer import View
 from zkv.monitor.queues import QueuesView
 from zkv.monitor.web.widgets import choice, set_choices
@@ -17,7 +18,7 @@ _NONE: Final = "(none)"
 
 def without_decoding(kv: Client) -> Client:
     """Make the client return values in their stored form, and return it."""
-    kv._codec = DISPLAY_ENCODING._replace(decode=lambda stored, default=None: stored)
+    set_codec(kv, DISPLAY_ENCODING._replace(decode=lambda stored, default=None: stored))
     return kv
 
 
@@ -52,4 +53,4 @@ class NamespaceChoice:
         """Return a new client in a namespace, on the page's connection. The caller closes it. Raises ZkvError."""
         kv = self.kv
         assert kv.namespace in (None, namespace), "the page is confined to its namespace"
-        return Client(kv.manager, kv.timeout_s, secret=kv._secret, namespace=namespace or None)
+        return Client(kv.manager, kv.timeout_s, secret=secret_of(kv), namespace=namespace or None)

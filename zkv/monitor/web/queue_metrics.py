@@ -8,8 +8,8 @@ from typing import Final
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from zkv.client.queues.listing import GroupSummary, QueueId, QueueSummary
-from zkv.client.results import Key
+from zkv.client.internal.keys import Key
+from zkv.client.internal.listing import GroupSummary, QueueId, QueueSummary
 from zkv.core.text import one_line
 from zkv.monitor.job_text import key_label
 from zkv.monitor.queues import QueuesView

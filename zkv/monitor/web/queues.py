@@ -11,7 +11,7 @@ from typing import Final
 
 from nicegui import ui
 
-from zkv.client.queues.listing import GroupId, GroupSummary, QueueId, QueueSummary
+from zkv.client.internal.listing import GroupId, GroupSummary, QueueId, QueueSummary
 from zkv.core.protocol.collections import STATES
 from zkv.monitor.job_text import age_text, key_label
 from zkv.monitor.queues import QueueMonitor, QueuesView

@@ -182,7 +182,7 @@ def read_secrets(source: SecretSource, *, of_member: bool = False) -> tuple[Secr
     """Return the one or two secrets of a source. With `of_member`, they must be member secrets. Raises SettingError."""
     if not zmq.has("curve"):
         raise SettingError("this pyzmq build lacks CURVE: pip install --force-reinstall --only-binary pyzmq pyzmq")
-    found = source._secrets if isinstance(source, SecretText) else _read_file(source)
+    found = source._secrets if isinstance(source, SecretText) else _read_file(source)  # noqa: SLF001
     if of_member and found[0].role != MEMBER:
         raise SettingError(f"{source} holds {found[0].description}: use the cluster's member secret instead")
     return found

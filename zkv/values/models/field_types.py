@@ -93,7 +93,7 @@ def _inherited_from(base: Any) -> FieldType:
         url = restore(kind, text)
         if base.__str__(url) != text:  # the writer has used `url_preserve_empty_path`
             with suppress(TypeError):  # older versions of pydantic always add the slash
-                url._url = type(url._url)(text, preserve_empty_path=True)
+                url._url = type(url._url)(text, preserve_empty_path=True)  # noqa: SLF001  # pydantic's
         return url
 
     if stored_name(base) in _URL_BASES:

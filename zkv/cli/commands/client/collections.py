@@ -69,10 +69,9 @@ def _put_field(hash_: Any, call: ItemCall) -> None:
 
 
 def _pop_field(hash_: Any, call: ItemCall) -> None:
-    from zkv.client.collections.elements import packed_element
+    from zkv.client.internal.pops import field_pop
 
-    pop = "pop", packed_element(call["field"], "field")
-    call.pop(hash_, pop, lambda found: {"value": hash_._codec.decode(found[1])}, hash_._put_back)
+    call.pop(field_pop(hash_, call["field"]))
 
 
 _HASH: Final = command_group(
@@ -119,9 +118,9 @@ def _append(deque: Any, call: ItemCall) -> None:
 
 
 def _pop_end(deque: Any, call: ItemCall) -> None:
-    left = call["left"]
-    decode = deque._codec.decode
-    call.pop(deque, ("pop", left), lambda found: {"value": decode(found)}, lambda found: deque._put_back([found], left))
+    from zkv.client.internal.pops import end_pop
+
+    call.pop(end_pop(deque, left=call["left"]))
 
 
 def _get_index(deque: Any, call: ItemCall) -> None:
@@ -206,9 +205,9 @@ def _add_members(set_: Any, call: ItemCall) -> None:
 
 
 def _pop_member(set_: Any, call: ItemCall) -> None:
-    from zkv.client.collections.elements import unpacked_element
+    from zkv.client.internal.pops import member_pop
 
-    call.pop(set_, ("pop", 1), lambda found: {"member": unpacked_element(found[0])}, set_._put_back)
+    call.pop(member_pop(set_))
 
 
 _SET: Final = command_group(
@@ -246,13 +245,9 @@ def _add_scored(scores: Any, call: ItemCall) -> None:
 
 
 def _pop_scored(scores: Any, call: ItemCall) -> None:
-    from zkv.core.keys import unpack_elements
+    from zkv.client.internal.pops import scored_pop
 
-    def decode(places: list[bytes]) -> dict[str, Any]:
-        score, member = unpack_elements(places[0])
-        return {"member": member, "score": score}
-
-    call.pop(scores, ("pop", 1, call["reverse"]), decode, scores._put_back)
+    call.pop(scored_pop(scores, reverse=call["reverse"]))
 
 
 def _range(scores: Any, call: ItemCall) -> None:

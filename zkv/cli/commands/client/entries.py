@@ -43,7 +43,7 @@ def _item_text(item: Any) -> str:
 
 def _with_items(kv: Client, key: Key, result: Any, decode: Callable[[Any], Any]) -> Any:
     """If a result is an entry with a `Header`, return it with a `_Collection` instead, or the error of reading that."""
-    from zkv.client.collections.stored_items import first_items
+    from zkv.client.internal.items import first_items
 
     header = getattr(result, "value", None)
     if not isinstance(header, Header):
@@ -60,11 +60,12 @@ def show_entries(context: ClientContext, keys: list[Key], verbose: bool, read: R
     results: list[Any]
     found_all = True
     with context.client(each=keys) as kv:
-        decode = kv._codec.decode
+        from zkv.client.internal.clients import codec_of, set_codec  # opening the client has imported it
+
+        codec = codec_of(kv)
+        decode = codec.decode
         if not context.raw:  # a collection has no raw value
-            kv._codec = kv._codec._replace(
-                decode=lambda stored, *default: header_of(stored) or decode(stored, *default)
-            )
+            set_codec(kv, codec._replace(decode=lambda stored, *default: header_of(stored) or decode(stored, *default)))
         if read in (None, "primary"):
             # mget() does not return the server that replied, which is part of the output.
             with kv.pipeline(return_exceptions=True) as pipeline:

@@ -30,7 +30,7 @@ from zkv.text.render import as_json, as_text
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from zkv.client import Client
-    from zkv.client.plans import Procedure
+    from zkv.client.internal.pops import Pop
 
 _SUBJECTS: Final = ("field", "member", "index")
 """The arguments that name an item. The output repeats them."""
@@ -209,14 +209,8 @@ class ItemCall:
                 raise
             self.missing()
 
-    def pop(
-        self,
-        collection: Any,
-        call: Sequence[Any],
-        decode: Callable[[Any], dict[str, Any]],
-        put_back: Callable[[Any], Procedure[Any]],
-    ) -> None:
-        """Make a call that removes an item, and print that. `decode` and `put_back` receive the result of the call.
+    def pop(self, pop: Pop) -> None:
+        """Remove an item, and print it.
 
         Invariant: if the call succeeds, the item is either printed completely or put back.
         """
@@ -224,33 +218,24 @@ class ItemCall:
 
         if sys.stdout is None:
             raise click.UsageError("standard output is closed: redirect it to /dev/null to discard the item")
-        taken: list[Any] = []
-
-        def take() -> Procedure[Any]:
-            with deferring_signals():
-                found = yield from collection._call(*call)
-                if found not in (None, []):
-                    taken.append(found)
-            return found
-
         with exit_on_signal():
             try:
-                self.kv._run(collection._pop_within(self._given.get("wait_s", 0), take))
-                if not taken:
+                pop.run(self._given.get("wait_s", 0), deferring_signals)
+                if not pop.has_item:
                     self.missing("" if self._subject else "no items")
-                self.show("found", **decode(taken[0]))
+                self.show("found", **pop.item())
                 ignore_signals()
             except BaseException:
                 ignore_signals()
-                for found in taken:
-                    self._put_back(put_back(found), partial(decode, found))
+                if pop.has_item:
+                    self._put_back(pop)
                 raise
 
-    def _put_back(self, steps: Procedure[Any], decode: Callable[[], dict[str, Any]]) -> None:
+    def _put_back(self, pop: Pop) -> None:
         try:
-            self.kv._run(steps)
+            pop.put_back()
         except ZkvError as error:
             error.outcome_unknown = True
-            echo(f"this item was removed, and putting it back has failed: {as_json(decode())}", err=True)
+            echo(f"this item was removed, and putting it back has failed: {as_json(pop.item())}", err=True)
             raise
         echo(f"{key_text(self.key)}: the item was put back", err=True)

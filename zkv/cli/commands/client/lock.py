@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from zkv.cli.common.child_command import HANDLED_SIGNALS, SignalForwarder, start_child, wait_for_status
 from zkv.cli.common.options import CommandFailure
 from zkv.cli.common.output import echo
-from zkv.client.options import TIMEOUT_LIMIT_S
+from zkv.client.internal.clients import TIMEOUT_LIMIT_S
 from zkv.errors import LockLost, ZkvError
 from zkv.runtime.clock import now_ms
 
 if TYPE_CHECKING:
+    from zkv import Lock
     from zkv.client import Client
-    from zkv.client.locks.interface import Lock
 
 TOKEN_VARIABLE: Final = "ZKV_LOCK_TOKEN"
 RENEWALS_PER_TTL: Final = 3

@@ -15,8 +15,8 @@ from zkv.text.tuple_keys import key_to_json
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from zkv.client.queues.inspection import JobInfo
-    from zkv.client.queues.listing import GroupSummaries, Summaries
+    from zkv.client.internal.inspection import JobInfo
+    from zkv.client.internal.listing import GroupSummaries, Summaries
     from zkv.text.key_lines import Key
 
 VALUE_CHARS: Final = 100

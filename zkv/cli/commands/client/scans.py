@@ -71,17 +71,16 @@ def keys(ctx: click.Context, /, prefix: str, only_count: bool, of_bytes: bool, *
 
 
 def _print_keys(context: ClientContext, kv: Client, start: Key) -> None:
-    from zkv.client.arguments import checked_prefix
-    from zkv.client.scans.scan import Scan
+    from zkv.client.internal.keys import checked_prefix
+    from zkv.client.internal.scans import Scan, all_pages
 
     cursor = Scan(wire.SCAN_KEYS, checked_prefix(start))
     printed = 0
     with counter("{:,} keys", of_output=True) as show:
-        while not cursor.done:
-            for found in [page.user_keys for page in kv._next_pages(cursor) if page.keys]:
-                echo("\n".join(as_json({"key": key_to_json(key)}) if context.json else key_text(key) for key in found))
-                printed = printed + len(found)
-                show(printed)
+        for found in (page.user_keys for page in all_pages(kv, cursor) if page.keys):
+            echo("\n".join(as_json({"key": key_to_json(key)}) if context.json else key_text(key) for key in found))
+            printed = printed + len(found)
+            show(printed)
     _note_other_keys(kv, start)
 
 
@@ -135,7 +134,7 @@ def scan(ctx: click.Context, /, prefix: str, keys_only: bool, of_bytes: bool, **
 
 def _shown(value: Any) -> tuple[str, dict[str, Any]]:
     """Return the text and the JSON fields of a listed value or collection."""
-    from zkv.client.results import CollectionInfo
+    from zkv.client import CollectionInfo
 
     if isinstance(value, CollectionInfo):
         return f"<{collection_text(*value)}>", {"collection": value.kind, "length": value.length}

@@ -44,7 +44,7 @@ def _print(call: ItemCall, entries: Any) -> None:
 
 def _read(stream: Any, call: ItemCall) -> None:
     """Print the entries that the stream has now, a page at a time."""
-    from zkv.client.streams.ids import packed_id
+    from zkv.client.internal.streams import packed_id
 
     after = call["after"]
     before = call["before"]
@@ -104,7 +104,7 @@ def _trim(stream: Any, call: ItemCall) -> None:
 
 
 def _list_groups(stream: Any, call: ItemCall) -> None:
-    from zkv.client.queues.listing import GroupId, GroupSummary
+    from zkv.client.internal.listing import GroupId, GroupSummary
 
     namespace = call.kv.namespace or ""
     groups = stream.groups()
@@ -112,7 +112,7 @@ def _list_groups(stream: Any, call: ItemCall) -> None:
 
 
 def _delete_group(_: Any, call: ItemCall) -> None:
-    from zkv.client.streams.inspection import GroupInspector
+    from zkv.client.internal.inspection import GroupInspector
 
     if not GroupInspector(call.kv, call.key, call["group"]).source.delete():
         call.missing(f"no group {key_text(call['group'])}", group=call["group"])

@@ -11,7 +11,7 @@ from math import inf
 from typing import Any, Final
 
 from zkv import AsyncTransaction
-from zkv.client.for_gateway import move_back
+from zkv.client.internal.transactions import move_back
 from zkv.errors import WrongType, ZkvError
 from zkv.gateway import limits
 from zkv.gateway.commands.blocking.lines import Items, Waiter

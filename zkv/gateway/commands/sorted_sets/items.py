@@ -7,7 +7,7 @@ from math import isfinite, isnan
 from typing import Final
 
 from zkv import AsyncTransaction
-from zkv.client import for_gateway
+from zkv.client.internal.collections import scores_of
 from zkv.gateway.commands.lists import is_first_of
 from zkv.gateway.commands.members import Choice, pop_count, scored
 from zkv.gateway.commands.names import all_sought, sought
@@ -111,7 +111,7 @@ def zscore(session: Session, key: bytes, member: bytes) -> KeyCommand:
 def zmscore(session: Session, key: bytes, member: bytes, *more: bytes) -> KeyCommand:
     name = stored(key)
     members = all_sought((member, *more))
-    return KeyCommand(name, lambda kv: for_gateway.scores_of(kv.sorted_set(name), members), _scores, writes=False)
+    return KeyCommand(name, lambda kv: scores_of(kv.sorted_set(name), members), _scores, writes=False)
 
 
 def _scores(found: list[float | None]) -> Reply:

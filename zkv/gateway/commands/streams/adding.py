@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from zkv import AsyncClient, AsyncTransaction
-from zkv.client.for_gateway import Procedure
+from zkv.client.internal.plans import Procedure
 from zkv.core.protocol.streams import ZERO_ID
 from zkv.gateway import limits
 from zkv.gateway.commands.splitting import after_first_step, splittable

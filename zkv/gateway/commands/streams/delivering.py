@@ -12,7 +12,9 @@ from math import inf
 from typing import Any, Final
 
 from zkv import AsyncClient, AsyncTransaction
-from zkv.client.for_gateway import Item, Procedure, checked_key, wait_in_task
+from zkv.client.internal.keys import checked_key
+from zkv.client.internal.plans import Procedure
+from zkv.client.internal.waits import Item, wait_in_task
 from zkv.core.protocol.groups import GroupCounts
 from zkv.core.protocol.streams import MAX_ID
 from zkv.errors import WrongType, ZkvError

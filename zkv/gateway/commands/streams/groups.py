@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-from zkv.client.for_gateway import Procedure
+from zkv.client.internal.plans import Procedure
 from zkv.core.protocol.streams import MAX_ID, ZERO_ID
 from zkv.gateway.commands.streams.errors import bad_subcommand, no_group
 from zkv.gateway.commands.streams.ids import packed_id

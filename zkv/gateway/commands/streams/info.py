@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from zkv import AsyncClient, AsyncTransaction
-from zkv.client.for_gateway import Procedure
+from zkv.client.internal.plans import Procedure
 from zkv.core.protocol.groups import GroupCounts, StreamInfo
 from zkv.core.protocol.streams import MAX_ID, ZERO_ID, StreamPage
 from zkv.gateway.commands.streams.errors import bad_subcommand, no_group

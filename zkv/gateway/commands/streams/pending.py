@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from zkv.client.for_gateway import Procedure
+from zkv.client.internal.plans import Procedure
 from zkv.core.protocol.groups import CLAIMS_AT_ONCE, ConsumerPage
 from zkv.core.protocol.streams import ZERO_ID
 from zkv.gateway import limits

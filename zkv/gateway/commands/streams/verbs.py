@@ -12,7 +12,8 @@ from dataclasses import replace
 from typing import Any, Final
 
 from zkv import AsyncClient
-from zkv.client.for_gateway import Procedure, VerbCaller
+from zkv.client.internal.collections import VerbCaller
+from zkv.client.internal.plans import Procedure
 from zkv.core.protocol.collections import READS, VERBS
 from zkv.core.protocol.groups import GROUP_NAME_BYTES, WORKERS
 from zkv.core.protocol.streams import ZERO_ID, StreamPage
