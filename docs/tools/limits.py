@@ -38,7 +38,7 @@ from zkv.core.manager.admin import backup_reports, capacity, flush_limits
 from zkv.core.manager.membership import admission, foreign_nodes
 from zkv.core.manager.shards import planned_stops
 from zkv.core.node.caching import cache_leases
-from zkv.core.node.collections import collection, pubsub_room
+from zkv.core.node.collections import collection, short_lived
 from zkv.core.node.collections.streams import groups as node_groups
 from zkv.core.node.collections.streams import stream_ends
 from zkv.core.node.collections.streams import verbs as node_streams
@@ -630,20 +630,20 @@ _GATEWAY: Final = (
             Limit("all subscribed patterns of a gateway", size(gateway.SUBSCRIBED_PATTERN_BYTES), _ERROR),
             Limit(
                 "one message, which must also fit in a value",
-                f"{percent(pubsub_room.ASSURED)} of the memory limit or the node's free memory, whichever is more; at "
+                f"{percent(short_lived.ASSURED)} of the memory limit or the node's free memory, whichever is more; at "
                 "most the quota",
                 "`PUBLISH` fails with `OOM`.",
             ),
             Limit(
                 "messages that a node keeps",
-                f"{size(pubsub_room.KEPT_BYTES)}, or {percent(pubsub_room.ASSURED / 2)} of the memory limit or the "
+                f"{size(short_lived.KEPT_BYTES)}, or {percent(short_lived.ASSURED / 2)} of the memory limit or the "
                 "quota if that is less",
-                f"The oldest are removed, but each is kept for at least {milliseconds(pubsub_room.GRACE_MS)}.",
+                f"The oldest are removed, but each is kept for at least {milliseconds(short_lived.GRACE_MS)}.",
             ),
             Limit(
                 "messages during a burst",
-                f"{percent(pubsub_room.ASSURED)} of the memory limit, or up to {percent(pubsub_room.BORROWED)} if that "
-                f"is free; at most the quota and {size(pubsub_room.BURST_BYTES)}",
+                f"{percent(short_lived.ASSURED)} of the memory limit, or up to {percent(short_lived.BORROWED)} if that "
+                f"is free; at most the quota and {size(short_lived.BURST_BYTES)}",
                 "`PUBLISH` waits.",
             ),
             Limit(

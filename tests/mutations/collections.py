@@ -13,6 +13,7 @@ from zkv.client.collections.calls import step_replies
 from zkv.client.streams import followers, losses
 from zkv.client.transactions.view import TransactionView
 from zkv.core.client.results import OpResult
+from zkv.core.key_rules import NO_EXEMPTIONS
 from zkv.core.node.collections import deques
 from zkv.core.node.collections.collection import Collection
 from zkv.core.node.collections.queues import job_lines
@@ -27,7 +28,6 @@ from zkv.core.node.memory.garbage import GarbageCollector
 from zkv.core.node.memory.trimmer import StreamTrimmer
 from zkv.core.node.serving.collection_executor import CollectionExecutor
 from zkv.core.node.serving.joined_calls import JoinedCalls
-from zkv.core.node.storage import registry
 from zkv.core.node.storage.followed_streams import FollowedStreams
 from zkv.core.node.storage.locks import Key, Locks
 from zkv.core.node.storage.ordered_index import OrderedIndex
@@ -370,6 +370,8 @@ def rule_54_trimmer_ignores_locks(patch: Patch) -> None:
 
 
 @transaction_mutation
-def rule_54_messages_count_as_keys(patch: Patch) -> None:
-    """Published messages count when a node admits keys, so a burst of them makes the node evict."""
-    patch.set(registry, "is_pubsub", lambda key: False)
+def rule_54_short_lived_collections_count_as_keys(patch: Patch) -> None:
+    """Short-lived collections count when a node admits keys, so a burst of entries makes the node evict."""
+    init = patch.set(
+        Registry, "__init__", lambda self, entry_of, ledger, rules: init(self, entry_of, ledger, NO_EXEMPTIONS)
+    )

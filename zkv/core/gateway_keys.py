@@ -1,6 +1,7 @@
 """Name the keys under which gateways keep their own data in the namespace of database 0. These formats never change.
 
-They are tuple keys, which Redis clients cannot name. Nodes recognise them in any namespace.
+They are tuple keys, which Redis clients cannot name. They are recognised in any namespace. The messages and the counts
+of subscribers are short-lived collections (`zkv.core.key_rules`).
 """
 
 from __future__ import annotations
@@ -8,13 +9,10 @@ from __future__ import annotations
 from typing import Final
 
 from zkv.core.keys import is_tuple, pack_tuple
-from zkv.core.limits import KIB
 from zkv.core.namespaces import split
 
 MESSAGES: Final = "zkv:gateway:messages", 0
 """The stream of published messages. An entry is [whether the channel is a shard channel, channel, message]."""
-ENVELOPE_BYTES: Final = 2 * KIB
-"""By how much such an entry may exceed the limit on values, so that any value can be published."""
 SUBSCRIBERS: Final = "zkv:gateway:subscribers"
 """The partition in which each gateway keeps a hash that counts its subscribers."""
 SCRIPTS: Final = "zkv:gateway:scripts"
@@ -26,36 +24,27 @@ _MARK: Final = b"zkv:gateway:"
 _PACKED_MESSAGES: Final = pack_tuple(MESSAGES)
 _PACKED_SUBSCRIBERS: Final = pack_tuple((SUBSCRIBERS,))
 _PACKED_SCRIPTS: Final = pack_tuple((SCRIPTS,))
-_PUBSUB: Final = _PACKED_MESSAGES, _PACKED_SUBSCRIBERS
 
 
-def _begins_with(key: object, start: bytes | tuple[bytes, ...]) -> bool:
+def _own_name(key: object) -> bytes:
+    """Return a stored tuple key without its namespace if it may be one of these keys, and otherwise b""."""
     if type(key) is not bytes or _MARK not in key or not is_tuple(key):
-        return False
+        return b""
     name = split(key)[1]
-    return isinstance(name, bytes) and name.startswith(start)
+    return name if isinstance(name, bytes) else b""
 
 
 def is_messages(key: object) -> bool:
-    """Return whether a stored key is that of the published messages."""
-    return _begins_with(key, _PACKED_MESSAGES)
-
-
-def is_message_stream(key: object) -> bool:
-    """Like `is_messages`, but not for longer keys that begin alike. Each namespace has only one such key."""
-    return isinstance(key, bytes) and is_messages(key) and split(key)[1] == _PACKED_MESSAGES
-
-
-def is_subscribers(key: object) -> bool:
-    """Return whether a stored key is that of a gateway's subscribers."""
-    return _begins_with(key, _PACKED_SUBSCRIBERS)
+    """Return whether a stored key is that of the published messages. Each namespace has only one such key."""
+    return _own_name(key) == _PACKED_MESSAGES
 
 
 def is_pubsub(key: object) -> bool:
     """Return whether a stored key is that of the published messages or of a gateway's subscribers."""
-    return _begins_with(key, _PUBSUB)
+    name = _own_name(key)
+    return name != b"" and (name == _PACKED_MESSAGES or name.startswith(_PACKED_SUBSCRIBERS))
 
 
 def is_script(key: object) -> bool:
     """Return whether a stored key is in the partition of the scripts."""
-    return _begins_with(key, _PACKED_SCRIPTS)
+    return _own_name(key).startswith(_PACKED_SCRIPTS)

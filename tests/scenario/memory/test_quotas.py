@@ -12,10 +12,12 @@ from zkv.client.translate import out_of_memory
 from zkv.core import gateway_keys, operations
 from zkv.core.keys import pack_tuple, with_partition_prefix
 from zkv.core.namespaces import prefix_of
+from zkv.core.node.collections import short_lived
 from zkv.core.node.execution import parts
 from zkv.core.node.memory.evictor import EVICTED_AT_ONCE, Evictor
 from zkv.core.protocol import wire
 from zkv.core.protocol.collections import PUT_BACK
+from zkv.core.shardmap import shard_of
 
 pytestmark = pytest.mark.extended
 
@@ -244,11 +246,13 @@ def test_members_that_are_written_ahead_count_against_the_quota(monkeypatch):
 def test_published_messages_have_their_own_room_and_displace_no_key(eviction):
     cluster = with_policy("{one}", eviction)
     messages = with_partition_prefix(pack_tuple(gateway_keys.MESSAGES), prefix_of("{one}").encode())
+    shard = shard_of(messages, cluster.cores[0].state.settings.shards)
     keys = cluster.write("{one}", 40)
     publish = verb("stream.add", [(b"", 10 * VALUE)], None, 30_000)._replace(key=messages)
     for _ in range(25):
         assert cluster.writer.send([publish]) == {"OK"}
-        assert cluster.size_of("{one}") <= cluster.peak_bytes + 1.03 * QUOTA
+        stored = [short_lived.stored_bytes(core.state, shard, messages) for core in cluster.cores]
+        assert 0 < max(stored) <= 1.03 * QUOTA
     assert cluster.peak_bytes < 0.6 * QUOTA
     keys += cluster.write("{one}", 30)
     assert len(cluster.existing(keys)) == 70

@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 
 from tests.checkers.linearizability import MANAGER, OK, History
 from tests.checkers.violations import Violation
-from zkv.core.gateway_keys import is_subscribers
 from zkv.core.keys import is_internal
 from zkv.core.protocol import wire
 from zkv.core.protocol.inline import bare
 from zkv.core.protocol.messages import WritesPart
+from zkv.runtime.node.server import LIBRARY_RULES
 
 
 class LedgerRow(NamedTuple):
@@ -119,7 +119,7 @@ class WriteLedger:
         by_key: dict[str, dict[int, LedgerRow]] = defaultdict(dict)
         for version in sorted(self.rows[shard], reverse=True):
             row = self.rows[shard][version]
-            if born < version <= position and not is_internal(row.key) and not is_subscribers(row.key):
+            if born < version <= position and not is_internal(row.key) and LIBRARY_RULES.is_dumped(row.key):
                 by_key[row.key][version] = row
         for key, (version, value, expires_ms) in snapshot.rows.items():
             made = by_key[key].get(version)

@@ -9,7 +9,7 @@ from typing import Any, Final
 from tests.checkers.violations import Violation
 from tests.simulator.checks.in_step import CheckedNode
 from tests.simulator.processes import NodeProcess
-from zkv.core.gateway_keys import is_messages, is_pubsub, is_script
+from zkv.core.gateway_keys import is_script
 from zkv.core.keys import (
     END,
     MEMBER_PREFIX,
@@ -83,8 +83,9 @@ def check_derived_state(process: NodeProcess) -> None:
     _compare(process, "size", store.bytes, size + store.ledger.index_bytes)
     _check_lists(process)
     names = [(shard, name) for shard, anchors in store.collections.anchors.items() for name in anchors]
-    pubsub_bytes = sum(store.collections.size_of(shard, name) for shard, name in names if is_pubsub(name))
-    _compare(process, "size of the Pub/Sub data", store.collections.pubsub_bytes, pubsub_bytes)
+    is_short_lived = process.core.state.key_rules.is_short_lived
+    short_lived_bytes = sum(store.collections.size_of(shard, name) for shard, name in names if is_short_lived(name))
+    _compare(process, "size of the short-lived collections", store.collections.short_lived_bytes, short_lived_bytes)
 
 
 def _check_lists(process: NodeProcess) -> None:
@@ -148,8 +149,8 @@ def _check_registry(process: NodeProcess, shard: int, members: list[bytes]) -> i
         due_ms = registry.trims.due_ms.get(anchor, 0)
         implied_ms = trims.get(anchor, 0)
         is_postponed = 0 < implied_ms < due_ms <= latest_ms
-        # A publisher that finds no room makes its stream due at once (`hasten_trimmer`).
-        is_hastened = is_messages(anchors[anchor]) and 0 < due_ms <= latest_ms
+        # A writer that finds no room makes its stream due at once (`hasten_trimmer`).
+        is_hastened = process.core.state.key_rules.is_trimmed_by_size(anchors[anchor]) and 0 < due_ms <= latest_ms
         is_moved = is_postponed or (is_hastened and anchor in trims)
         _compare(process, f"time to trim {anchor!r}", implied_ms if is_moved else due_ms, implied_ms)
     for name in set(anchors.values()):

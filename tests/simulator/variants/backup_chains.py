@@ -31,6 +31,7 @@ from zkv.data.format import BadDump
 from zkv.data.increments.baseline import Baseline, baseline_of
 from zkv.data.increments.chains import verify_chain
 from zkv.data.increments.making import back_up_procedure
+from zkv.runtime.node.server import LIBRARY_RULES
 
 RESTARTED_SHARE: Final = 0.3
 """The fraction of backups that rebuild their baseline from the files."""
@@ -117,7 +118,7 @@ class BackupChain:
         """Return the members that a dump of a shard has, in the form of `contents_of`."""
         assert self._sim.ledger is not None
         table = self._tables[shard, position]
-        dumped = DumpedMembers()
+        dumped = DumpedMembers(LIBRARY_RULES)
         dumped.learn(table.items())
         members = {}
         for key, (version, value, _) in table.items():

@@ -45,9 +45,8 @@ class NodeState(NodeContext):
         has_wal: bool = False,
         key_rules: KeyRules = NO_EXEMPTIONS,
     ) -> None:
-        super().__init__(name, boot, settings, shard_map)
+        super().__init__(name, boot, settings, shard_map, key_rules)
         self._limit_bytes = limit_bytes
-        self.key_rules = key_rules
         self.cluster_version = cluster_version.UNKNOWN
         """The highest version that a manager of this cluster has told this node or an earlier process with its WAL."""
         self.is_stopping = False

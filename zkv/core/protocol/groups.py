@@ -61,7 +61,7 @@ _CONSUMER: Final = Struct("<QQQ")
 
 
 class StreamSummary(NamedTuple):
-    """What a stream knows besides its `StreamState`. Published messages and some stored streams lack it."""
+    """What a stream knows besides its `StreamState`. Those that are trimmed by size, and some others, lack it."""
 
     removed: int = 0
     """The number of entries that have been trimmed or deleted."""

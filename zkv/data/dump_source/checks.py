@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from zkv.core.gateway_keys import ENVELOPE_BYTES, is_messages
+from zkv.core.gateway_keys import is_messages
 from zkv.core.key_names import name_of
+from zkv.core.key_rules import ENVELOPE_BYTES
 from zkv.core.namespaces import Key, split
 from zkv.core.settings import ClusterSettings
 from zkv.data.dump_source.source import DumpSource

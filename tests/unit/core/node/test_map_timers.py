@@ -1,5 +1,6 @@
 """A node's leases and waits follow the timers of its map (SAFETY 15)."""
 
+from zkv.core.key_rules import NO_EXEMPTIONS
 from zkv.core.node.environment.context import NodeContext
 from zkv.core.node.peers.leases import Leases
 from zkv.core.settings import ClusterSettings
@@ -10,7 +11,7 @@ SHORT, LONG = ClusterSettings().timers, ClusterSettings(lease_ms=5000, dead_ms=6
 
 
 def test_node_that_leaves_an_abandoned_change_still_waits_for_its_leases():
-    node = NodeContext("A", 1, ClusterSettings(), ShardMap.empty(1))
+    node = NodeContext("A", 1, ClusterSettings(), ShardMap.empty(1), NO_EXEMPTIONS)
     node.set_map(ShardMap(1, 5, {}, (), timers=MapTimers(LONG, LONG, SHORT)))
     node.set_map(ShardMap(1, 100, {}, (), timelines=(1, 4, 100)))
     node.now_ms = 5500

@@ -9,6 +9,6 @@ These modules say what each verb does to a collection. `execution` calls them, a
 - `verb_table`: the function of each verb, by its name.
 - `score_order`: searches the items of a sorted set by score.
 - `names_by_text`: finds a field or member for a gateway, whatever its type.
-- `pubsub_room`: keeps the messages and subscribers of gateways from displacing keys.
+- `short_lived`: keeps short-lived collections from displacing keys.
 - `dumped_members`: selects the members that a dump needs.
 """

@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
-from zkv.core.gateway_keys import ENVELOPE_BYTES, is_messages
+from zkv.core.key_rules import ENVELOPE_BYTES
 from zkv.core.keys import END, member_prefix
 from zkv.core.limits import MIB
 from zkv.core.node.collections.member_order import MemberOrder
-from zkv.core.node.collections.pubsub_room import least_limit_bytes
+from zkv.core.node.collections.short_lived import least_limit_bytes
 from zkv.core.node.entries.stored import (
     SPILLED,
     StoredEntry,
@@ -87,7 +87,7 @@ class Collection:
     copied_bytes = 0
     """The size of the values that the current call has read."""
     added_bytes = 0
-    """The size of the messages that calls have added, if this is the stream of a gateway."""
+    """The size of the entries that calls have added, if this is a stream that is trimmed by size."""
     is_new = False
     """Whether the generation is not stored yet. Its number then differs between an evaluation and the commit."""
     is_inline = False
@@ -295,8 +295,7 @@ class Collection:
             raise CallFailed(wire.TOO_LARGE)
         if not exceeds(value, limit_bytes):
             return
-        # A published message may exceed the limit by its envelope.
-        if not is_messages(self.name) or exceeds(value, limit_bytes + ENVELOPE_BYTES):
+        if not self.state.key_rules.is_trimmed_by_size(self.name) or exceeds(value, limit_bytes + ENVELOPE_BYTES):
             raise CallFailed(wire.TOO_LARGE)
 
     def fitting_cause(self, cause: bytes, start: bytes, copies: int = 1) -> bytes:

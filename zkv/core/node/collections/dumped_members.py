@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from zkv.core.gateway_keys import is_subscribers
+from zkv.core.key_rules import KeyRules
 from zkv.core.keys import anchor_of, is_anchor, is_member, member_prefix, split_member
 from zkv.core.node.entries.stored import ABSENT, StoredEntry, header_in, unpack_entry, value_of
 from zkv.core.node.storage.chores import Chores
@@ -63,8 +63,9 @@ class DumpedMembers:
     A header that has expired but is not deleted yet keeps its members, so the selection does not depend on the time.
     """
 
-    def __init__(self, selects: Callable[[Key], bool] | None = None) -> None:
-        """`selects` chooses the collections by their keys. By default, all are chosen."""
+    def __init__(self, rules: KeyRules, selects: Callable[[Key], bool] | None = None) -> None:
+        """`selects` chooses the collections by their keys. By default, all that `rules` let a dump have are chosen."""
+        self._rules = rules
         self._table: dict[Key, StoredEntry] = {}
         """The anchors and headers of the snapshot."""
         self._starts: dict[bytes, tuple[bytes, ...]] = {}
@@ -79,7 +80,7 @@ class DumpedMembers:
                     self._table[key] = entry
                 continue
             header = header_in(entry)
-            if header and header.cursor != INLINE and not is_subscribers(key):
+            if header and header.cursor != INLINE and self._rules.is_dumped(key):
                 self._table[key] = entry
 
     def forget(self, chores: Chores) -> None:

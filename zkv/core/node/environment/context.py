@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+from zkv.core.key_rules import KeyRules
 from zkv.core.node.environment.cluster_clock import ClusterClock
 from zkv.core.protocol.cached_reads import all_leases_ms
 from zkv.core.settings import ClusterSettings
@@ -17,11 +18,12 @@ from zkv.core.timers import Timers, timers_after
 class NodeContext:
     """Identity, configuration and time of one node. `Node`, `ManagerFrames`, `MapInstaller` and WAL replay set them."""
 
-    def __init__(self, name: str, boot: int, settings: ClusterSettings, shard_map: ShardMap) -> None:
+    def __init__(self, name: str, boot: int, settings: ClusterSettings, shard_map: ShardMap, rules: KeyRules) -> None:
         self.name = name
         self.boot = boot
         self.settings = settings
         self.map = shard_map
+        self.key_rules = rules
         self._abandoned = settings.timers, float("-inf")
         """The longest timers of a timeline that this node has left, and when the leases under them have ended."""
         self.ceiling_bytes = 0

@@ -75,7 +75,7 @@ class Replacement(Staging):
         self._entries[self._key] = 0, earlier.header.packed(), 0
         collection = Collection(self.state, self._shard, earlier.header, self._key)
         self._collections[collection.generation] = collection
-        self._pubsub_growth = self._store.collections.whole_size(self._shard, collection.prefix)
+        self._short_lived_growth = self._store.collections.whole_size(self._shard, collection.prefix)
         if earlier.stream_state is not None:
             collection.put(STATE, earlier.stream_state)
 
@@ -160,7 +160,7 @@ class Replacement(Staging):
             rows += self._last_rows_of(collection)
         _, header, _ = self._entries[self._key]
         rows.append((self._key, header, expires_ms))
-        if not self._pubsub:
+        if not self._short_lived:
             self.may_grow = True  # the earlier instalments count now, even if this one adds nothing
         room.admit_writes(self._memory, self, rows, [self._key])
         self._forget()

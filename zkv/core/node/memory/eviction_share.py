@@ -67,7 +67,7 @@ class Share:
             return 0
         storage.has_seen_eviction = False
         self._update()
-        used_bytes = storage.used_bytes - storage.store.collections.pubsub_bytes
+        used_bytes = storage.used_bytes - storage.store.collections.short_lived_bytes
         surplus = self._of_keys * used_bytes - self._of_shards * max_bytes
         return min(surplus, MAX_GIVEN * storage.limit_bytes)
 

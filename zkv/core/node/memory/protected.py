@@ -9,10 +9,10 @@ from collections.abc import Collection
 from typing import Final
 
 from zkv.core import namespaces
-from zkv.core.gateway_keys import SCRIPTS_SHARE, is_pubsub, is_script
+from zkv.core.gateway_keys import SCRIPTS_SHARE, is_script
 from zkv.core.key_rules import KeyRules
 from zkv.core.keys import PARTITION_TYPES, member_prefix
-from zkv.core.node.collections.pubsub_room import least_limit_bytes
+from zkv.core.node.collections.short_lived import least_limit_bytes
 from zkv.core.node.entries.stored import StoredEntry, pack_entry, unpack_entry
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.locks import Key
@@ -38,10 +38,10 @@ quota. Stored or loaded scripts may exceed the limit of the gateways, and could 
 
 
 def has_protected_name(key: Key, rules: KeyRules) -> bool:
-    """Return whether a stored key is a lock, a claim to compute a cached value, published messages, or the like."""
+    """Return whether a stored key is a lock, a claim to compute a cached value, short-lived, or the like."""
     name = namespaces.split(key)[1]
     if not isinstance(name, str):
-        return is_pubsub(key) or name.startswith(STOP_COUNT_PREFIXES)
+        return rules.is_short_lived(key) or name.startswith(STOP_COUNT_PREFIXES)
     is_claim = name.startswith("zkv:cached:") and name.endswith(":claim")
     return is_claim or name.startswith(PROTECTED_PREFIXES) or rules.is_never_evicted(name)
 

@@ -2,9 +2,9 @@
 
 Invariant: the primary admits a write that grows only if the namespace's bytes in its shards, its `reservations` and the
 growth together fit into its *allowance*, which is its part of the quota (`zkv.core.quotas`). There are three
-exceptions. A cache that exceeds a lowered allowance may replace keys while it shrinks. The counts of subscribers, items
-that are put back or moved, and workers' writes may exceed the allowance by a part of the quota. Published messages
-are not among the namespace's bytes, and have a separate room of the size of the quota.
+exceptions. A cache that exceeds a lowered allowance may replace keys while it shrinks. Short-lived collections, items
+that are put back or moved, and workers' writes may exceed the allowance by a part of the quota. A stream that is
+trimmed by size is not among the namespace's bytes, and has a separate room of the size of the quota.
 
 Growth counts every integer at its greatest length (`size_in_memory`). A write that replaces an integer can therefore
 add up to 8 bytes more than was admitted.
@@ -27,9 +27,8 @@ from collections.abc import Container, Sequence, Set
 from math import inf
 from typing import Any, Final
 
-from zkv.core.gateway_keys import is_message_stream
 from zkv.core.keys import split_internal
-from zkv.core.node.collections import pubsub_room
+from zkv.core.node.collections import short_lived
 from zkv.core.node.memory.evictor import (
     EVICTED_AT_ONCE,
     EVICTED_PER_TICK,
@@ -59,8 +58,8 @@ WAITER_MS: Final = 250.0
 MAX_WAITERS: Final = 64
 RESUME_MS: Final = 5.0
 """Interval between the parts of a search that has found nothing yet."""
-PUBSUB_SHARE: Final = 0.1
-"""The fraction of the quota by which the counts of subscribers may exceed the allowance."""
+SHORT_LIVED_SHARE: Final = 0.1
+"""The fraction of the quota by which short-lived collections may exceed the allowance."""
 PUT_BACK_SHARE: Final = 0.25
 """The fraction of the quota by which items that are put back may exceed the allowance."""
 WORKER_SHARE: Final = 0.25
@@ -269,18 +268,18 @@ class Quota:
         is_full = self.total_bytes + growth > self.quota_bytes
         return is_full and self.evictor.has_only_pinned and not self._others_may_evict()
 
-    def admit_pubsub(self, shard: int, key: Key, growth: int) -> int:
-        """Like `admit`, for Pub/Sub data (see `pubsub_room`). Its writes evict nothing, and wait for the trimmer."""
-        if not is_message_stream(key):
-            if growth <= 0 or self._lacking_bytes(growth) <= PUBSUB_SHARE * self.quota_bytes:
+    def admit_short_lived(self, shard: int, key: Key, growth: int) -> int:
+        """Like `admit`, for a short-lived collection. Its writes evict nothing, and may wait for the trimmer."""
+        if not self.state.key_rules.is_trimmed_by_size(key):
+            if growth <= 0 or self._lacking_bytes(growth) <= SHORT_LIVED_SHARE * self.quota_bytes:
                 return wire.OK
             return self.refuse()
         if growth > self.quota_bytes:
             return self.refuse()
-        size = pubsub_room.stored_bytes(self.state, shard, key)
-        if size + growth <= self.quota_bytes or size <= pubsub_room.kept_bytes(self.state, key):
+        size = short_lived.stored_bytes(self.state, shard, key)
+        if size + growth <= self.quota_bytes or size <= short_lived.kept_bytes(self.state, key):
             return wire.OK
-        pubsub_room.hasten_trimmer(self.state, shard, key)
+        short_lived.hasten_trimmer(self.state, shard, key)
         return wire.BUSY
 
     def admit_for_worker(self, growth: int, excess: float, holder: bytes | None = None) -> bool:

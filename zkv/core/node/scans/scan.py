@@ -30,7 +30,6 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from zkv.core.columns import types_in
-from zkv.core.gateway_keys import is_subscribers
 from zkv.core.keys import EPHEMERAL_LIST, any_special, is_internal
 from zkv.core.namespaces import ConfinedPrefix, hidden_from, is_same_prefix, is_shown, split
 from zkv.core.node.collections.dumped_members import DumpedMembers
@@ -112,6 +111,7 @@ class ShardScan:
         "_parts",
         "_rows",
         "_rows_part",
+        "_rules",
         "_selects",
         "_unlearned",
         "_unsorted",
@@ -138,7 +138,8 @@ class ShardScan:
         self._overflow = state.storage.overflow
         frozen = mode == wire.SCAN_FROZEN
         self._selects = _frozen_selection(prefix, is_dump=is_dump)
-        self._members = DumpedMembers(self._selects)
+        self._rules = state.key_rules
+        self._members = DumpedMembers(self._rules, self._selects)
         self.lists_members = frozen and is_dump
         self._unlearned = copy.items() if self.lists_members and has_members else None
         """The items that `_members` has yet to read, or None."""
@@ -207,7 +208,7 @@ class ShardScan:
             return key in self._members  # of the internal keys, only the members of selected collections
         if self._selects is not None and not self._selects(key):
             return False
-        return type(key) is str or not is_subscribers(key)  # a gateway's counts of subscribers are left out
+        return type(key) is str or self._rules.is_dumped(key)
 
     def _distribute(self, rows: list[Ranked]) -> None:
         parts = self._parts

@@ -13,7 +13,6 @@ from collections.abc import Sequence
 from typing import Any
 
 from zkv.core import operations
-from zkv.core.gateway_keys import is_pubsub
 from zkv.core.node.entries.sizes import size_of
 from zkv.core.node.execution.staging import Row
 from zkv.core.node.memory.expiration import Expiration
@@ -46,7 +45,7 @@ class JoinedCalls:
 
     def make_way(self, key: Key, ops: Sequence[Op]) -> None:
         """Apply the rows if the evaluation of these operations might read them, or remove entries."""
-        if key in self.versions or self._expiration.is_behind or is_pubsub(key):
+        if key in self.versions or self._expiration.is_behind or self._memory.state.key_rules.is_short_lived(key):
             self.apply()
         for op in ops:
             if op.op == operations.COLLECTION and VERBS[op.value[0]].kind not in inline.KINDS:

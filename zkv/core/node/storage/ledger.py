@@ -15,7 +15,7 @@ Invariants, which hold between any two changes of the store:
 1. If `is_listed(namespace)`, its list in a shard has exactly its keys in that shard's table, including tombstones.
 2. If `is_counted(namespace)`, its totals in a shard are the sum of `quota_size_of` over its keys, and the number of
    those that exist. Members count with the header that names their generation, so garbage and tombstones do not count.
-   The published messages of gateways count neither as bytes nor as a key (see `collections.pubsub_room`).
+   A stream that is trimmed by size counts neither as bytes nor as a key (see `collections.short_lived`).
 
 Members of collections are in no list, because they are found through their collection. While a namespace has no
 complete lists, its scans read the whole tables.
@@ -29,7 +29,6 @@ from itertools import repeat
 from types import MappingProxyType
 from typing import Any, Final, Protocol
 
-from zkv.core.gateway_keys import is_message_stream
 from zkv.core.keys import INTERNAL_PREFIXES, PARTITION_TYPES, with_partition_prefix
 from zkv.core.namespaces import MARKER, MARKER_BYTES, common_owner, owner_of, prefix_of
 from zkv.core.node.entries.sizes import add_to
@@ -37,7 +36,6 @@ from zkv.core.node.storage.chores import CHANGE_COST, STEP_COST, Chore, Chores, 
 from zkv.core.node.storage.copies import Copier
 from zkv.core.node.storage.split_dict import SPLIT_AT_ONCE_KEYS, LargeDict, SplitDict
 from zkv.core.node.storage.tables import Key, rotate
-from zkv.core.protocol.collections import header_of
 
 LISTED_KEY_BYTES: Final = 48
 """Memory of a key in a list: its slot in a dict, given that half of the slots are free on average."""
@@ -70,9 +68,6 @@ class LedgerSource(Protocol):
 
     def view(self, shard: int) -> Mapping[Key, Any]:
         """Return all entries of a shard."""
-
-    def value(self, shard: int, key: Key) -> Any:
-        """Return the value of a key."""
 
     def quota_size_of(self, shard: int, key: Key) -> int:
         """Return the size with which a quota counts a key."""
@@ -369,9 +364,7 @@ class Ledger:
         former = keys.get(key)
         if former is None:
             return
-        # The published messages of gateways have a room of their own (SAFETY 60).
-        is_exempt = type(key) is bytes and _holds_messages(self._store, shard, key)
-        size = 0 if is_exempt else self._store.quota_size_of(shard, key)
+        size = self._store.quota_size_of(shard, key)
         if size == former:
             return
         keys[key] = _SHARED_SIZES[size] if size < len(_SHARED_SIZES) else size
@@ -512,10 +505,6 @@ def _starts_of(namespace: str | None) -> dict[type, Any]:
     return {str: prefix_of(namespace), bytes: own_starts + INTERNAL_PREFIXES}
 
 
-def _holds_messages(store: LedgerSource, shard: int, key: Key) -> bool:
-    return is_message_stream(key) and header_of(store.value(shard, key)) is not None
-
-
 def _empty_all(lists: list[KeyList]) -> Chore:
     for keys in lists:
         while keys:
@@ -528,6 +517,5 @@ def recount(store: LedgerSource, shard: int) -> dict[str, KeyList]:
     for key in store.view(shard):
         namespace = owner_of(key)
         if namespace is not None:
-            is_exempt = _holds_messages(store, shard, key)
-            found.setdefault(namespace, {})[key] = 0 if is_exempt else store.quota_size_of(shard, key)
+            found.setdefault(namespace, {})[key] = store.quota_size_of(shard, key)
     return found

@@ -13,7 +13,7 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
-from zkv.core.gateway_keys import is_pubsub
+from zkv.core.key_rules import KeyRules
 from zkv.core.keys import anchor_of, member_prefix, split_member
 from zkv.core.node.entries.sizes import add_to
 from zkv.core.node.entries.stored import StoredEntry, header_in, value_of
@@ -46,9 +46,10 @@ class Registry:
         "_ledger",
         "_live",
         "_names",
-        "_pubsub",
         "_queue_bytes",
         "_queues",
+        "_rules",
+        "_short_lived",
         "_sizes",
         "_streams",
         "anchors",
@@ -57,17 +58,18 @@ class Registry:
         "garbage_bytes",
         "large",
         "members",
-        "pubsub_bytes",
         "queue_bytes",
+        "short_lived_bytes",
         "spilled",
         "surplus",
         "trims",
         "unfinished",
     )
 
-    def __init__(self, entry_of: Callable[[int, Key], StoredEntry], ledger: Ledger) -> None:
+    def __init__(self, entry_of: Callable[[int, Key], StoredEntry], ledger: Ledger, rules: KeyRules) -> None:
         """`entry_of(shard, key)` returns the stored entry of a key. `ledger` is told when members change."""
         self._ledger = ledger
+        self._rules = rules
         self._entry_of = entry_of
         self.members = OrderedIndex()
         self.created = 0
@@ -90,11 +92,11 @@ class Registry:
         self._grouped = AnchorIndex()
         """The live streams that have consumer groups."""
         self._streams: defaultdict[int, set[bytes]] = defaultdict(set)
-        """Shard -> the anchors of its live streams, except for those of Pub/Sub data."""
-        self.pubsub_bytes = 0
-        """The size of the messages and subscribers of gateways (`zkv.core.node.collections.pubsub_room`)."""
-        self._pubsub: dict[int, set[bytes]] = {}
-        """Shard -> the anchors of its live collections of Pub/Sub data."""
+        """Shard -> the anchors of its live streams, except for the short-lived ones."""
+        self.short_lived_bytes = 0
+        """The size of the short-lived collections (`zkv.core.node.collections.short_lived`)."""
+        self._short_lived: dict[int, set[bytes]] = {}
+        """Shard -> the anchors of those that are live."""
         self._live: defaultdict[int, dict[Key, bytes]] = defaultdict(dict)
         """Shard -> key of a collection -> the anchor of the generation that its header names."""
         self._names: defaultdict[int, dict[bytes, Key]] = defaultdict(dict)
@@ -265,8 +267,8 @@ class Registry:
             add_to(self.garbage_bytes, shard, grown_bytes)
         elif anchor in self._queues.anchors.get(shard, ()) or anchor in self._grouped.anchors.get(shard, ()):
             self._resize_queues(shard, grown_bytes)
-        elif anchor in self._pubsub.get(shard, ()):
-            self.pubsub_bytes += grown_bytes
+        elif anchor in self._short_lived.get(shard, ()):
+            self.short_lived_bytes += grown_bytes
 
     def _resize_queues(self, shard: int, grown_bytes: int) -> None:
         self._queue_bytes[shard] += grown_bytes
@@ -303,9 +305,9 @@ class Registry:
             self.trims.set(shard, anchor, header.cursor)
         if header.kind == QUEUE:
             self._index(self._queues, shard, name, anchor, exists=True)
-        elif is_pubsub(name):
-            self._pubsub.setdefault(shard, set()).add(anchor)
-            self.pubsub_bytes += self._sizes[shard][anchor]
+        elif self._rules.is_short_lived(name):
+            self._short_lived.setdefault(shard, set()).add(anchor)
+            self.short_lived_bytes += self._sizes[shard][anchor]
         elif header.kind == STREAM:
             self._streams[shard].add(anchor)
             self._follow_groups(shard, anchor)
@@ -317,9 +319,9 @@ class Registry:
         self._streams[shard].discard(anchor)
         for index in (self._queues, self._grouped):
             self._index(index, shard, name, anchor, exists=False)
-        if anchor in self._pubsub.get(shard, ()):
-            self._pubsub[shard].remove(anchor)
-            self.pubsub_bytes -= self._sizes.get(shard, {}).get(anchor, 0)
+        if anchor in self._short_lived.get(shard, ()):
+            self._short_lived[shard].remove(anchor)
+            self.short_lived_bytes -= self._sizes.get(shard, {}).get(anchor, 0)
 
     def _add_anchor(self, shard: int, anchor: bytes) -> None:
         name = self._names[shard][anchor] = value_of(self._entry_of(shard, anchor))
@@ -359,7 +361,7 @@ class Registry:
         size = KEY_BYTES * self.members.clear(shard, chores) + ANCHOR_BYTES * len(names)
         if names:
             chores.add(self._unschedule(shard, names))
-        self.pubsub_bytes -= sum(self._sizes[shard][anchor] for anchor in self._pubsub.pop(shard, ()))
+        self.short_lived_bytes -= sum(self._sizes[shard][anchor] for anchor in self._short_lived.pop(shard, ()))
         for by_shard in (self.anchors, self._live, self._former, self.garbage, self._sizes, self.spilled, self.surplus):
             table = by_shard.pop(shard, None)
             if table:

@@ -71,7 +71,7 @@ class Storage:
         self._wal = wal
         self._timer = timer
         settings = context.settings
-        self.store = Store(settings.shards)
+        self.store = Store(settings.shards, context.key_rules)
         self.sessions = Sessions(settings.session_ttl_ms)
         self.recent_pops = RecentPops()
         self.renewals = Renewals(context)

@@ -10,9 +10,8 @@ from collections.abc import Sequence
 from math import inf
 from typing import Any, Final
 
-from zkv.core.gateway_keys import is_messages
 from zkv.core.keys import END, member_prefix
-from zkv.core.node.collections import pubsub_room
+from zkv.core.node.collections import short_lived
 from zkv.core.node.collections.collection import FIRST, CallFailed, Collection
 from zkv.core.node.collections.streams import ended_streams, group_losses
 from zkv.core.node.collections.streams.group_runs import summary_of
@@ -37,7 +36,7 @@ from zkv.core.protocol.streams import (
 MAX_DELAY_MS: Final = 1000
 """The trimmer is due a tenth of the maximum age late, but at most this much, so that a run removes many entries."""
 _SIZE_DELAY_MS: Final = 20
-"""The same for messages that are removed because of their size."""
+"""The same for entries that are removed because of their size."""
 _NEVER_MS: Final = 2**62
 
 
@@ -112,25 +111,25 @@ def _oldest_id(stream: Collection) -> bytes:
 
 
 def _surplus_bytes(stream: Collection) -> float:
-    """Return by how much the stored stream of a gateway's messages is too large. No other stream has such a limit."""
-    if not is_messages(stream.name):
+    """Return by how much the stored stream is too large. Only one that is trimmed by size has such a limit."""
+    if not stream.state.key_rules.is_trimmed_by_size(stream.name):
         return -inf
-    kept_bytes = pubsub_room.kept_bytes(stream.state, stream.name)
-    return pubsub_room.stored_bytes(stream.state, stream.shard, stream.name) - kept_bytes
+    kept_bytes = short_lived.kept_bytes(stream.state, stream.name)
+    return short_lived.stored_bytes(stream.state, stream.shard, stream.name) - kept_bytes
 
 
 def _schedule_by_size(stream: Collection, growth: int) -> None:
-    """Make the trimmer due when the oldest message may be removed, if the stream is too large after `growth`."""
+    """Make the trimmer due when the oldest entry may be removed, if the stream is too large after `growth`."""
     if _surplus_bytes(stream) + growth > 0 and stream.length:
         oldest_ms = unpack_id(_oldest_id(stream))[0]
-        stream.cursor = min(stream.cursor or _NEVER_MS, oldest_ms + pubsub_room.GRACE_MS + _SIZE_DELAY_MS)
+        stream.cursor = min(stream.cursor or _NEVER_MS, oldest_ms + short_lived.GRACE_MS + _SIZE_DELAY_MS)
 
 
 def _end_of_surplus(stream: Collection, most: int) -> bytes:
-    """Return the id before which messages must be removed because of their size. At most `most` are before it."""
+    """Return the id before which entries must be removed because of their size. At most `most` are before it."""
     end = ZERO_ID
     surplus = _surplus_bytes(stream)
-    young = pack_id(max(0, stream.now_ms - pubsub_room.GRACE_MS), 0)
+    young = pack_id(max(0, stream.now_ms - short_lived.GRACE_MS), 0)
     if surplus <= 0:
         return end
     for suffix in stream.select(ENTRY, ENTRY + young, most):
@@ -242,8 +241,9 @@ def add(stream: Collection, rows: Sequence[Sequence[Any]], maxlen: int | None, m
         stream.put(ENTRY + entry_id, value)
     keeps_due_time = stream.length > 0 and max_age_ms in (0, state.max_age_ms)
     stream.length += len(ids)
+    is_trimmed_by_size = stream.state.key_rules.is_trimmed_by_size(stream.name)
     if state.origin == ZERO_ID:
-        if not is_messages(stream.name):
+        if not is_trimmed_by_size:  # such a stream is trimmed often, and saves the writes of a summary
             stream.put(SUMMARY, summary_of(stream).packed())  # now, so that a trim on a full node needs no memory
         state = state._replace(origin=ids[0])
         if ids[0] <= state.trimmed:
@@ -253,7 +253,7 @@ def add(stream: Collection, rows: Sequence[Sequence[Any]], maxlen: int | None, m
         excess = min(stream.length - maxlen, max(len(ids) + 1, BRIEF_ITEMS))
         state, _ = _remove_oldest(stream, state, excess)
     save(stream, state, keeps_due_time=keeps_due_time)
-    if is_messages(stream.name):
+    if is_trimmed_by_size:
         stream.added_bytes += sum(ENTRY_BYTES + size_of(value) for _, value in rows)
         _schedule_by_size(stream, stream.added_bytes)
     return ids

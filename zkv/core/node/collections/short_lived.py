@@ -1,12 +1,14 @@
-"""Keep the published messages of gateways, and their counts of subscribers, from displacing keys (SAFETY 54).
+"""Keep short-lived collections from displacing keys (SAFETY 54). The node's `KeyRules` say which collections these are.
 
-This *Pub/Sub data* is short-lived. It does not count when a node admits or evicts keys, and nothing is evicted for it.
-It always has a small part of the memory that keys may not use, and beyond that it gets only memory that is free.
+Invariant: a *short-lived collection* does not count when a node admits or evicts keys, is not evicted, and nothing is
+evicted for it. These collections always have a small part of the memory that keys may not use, and beyond that they
+get only memory that is free.
 
-A message stays for at least `GRACE_MS`, in which the gateways fetch it. After that, the trimmer removes it if the
-stream is larger than `kept_bytes`. A publisher that finds no room waits for the trimmer.
+Such a collection either expires unless its writer renews it, or is a stream that is *trimmed by size*. An entry of that
+stream stays for at least `GRACE_MS`, in which its followers fetch it. After that, the trimmer removes it if the stream
+is larger than `kept_bytes`. A writer that finds no room waits for the trimmer.
 
-In a namespace with a quota, `Quota.admit_pubsub` must admit the write as well.
+In a namespace with a quota, `Quota.admit_short_lived` must admit the write as well.
 """
 
 from __future__ import annotations
@@ -14,7 +16,6 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-from zkv.core.gateway_keys import is_messages
 from zkv.core.limits import MIB
 from zkv.core.namespaces import owner_of
 from zkv.core.node.state import NodeState
@@ -23,12 +24,12 @@ from zkv.core.protocol import wire
 
 GRACE_MS: Final = 1000
 ASSURED: Final = 0.05
-"""The fraction of the memory limit that Pub/Sub data may use even on a full node."""
+"""The fraction of the memory limit that short-lived collections may use even on a full node."""
 BORROWED: Final = 0.25
-"""The fraction that it may use if the memory is free. Beyond it, only a collection that is still small may grow."""
+"""The fraction that they may use if the memory is free. Beyond it, only a collection that is still small may grow."""
 KEPT_BYTES: Final = 32 * MIB
 BURST_BYTES: Final = 128 * MIB
-"""The size to which a stream of messages is trimmed, and that at which publishers wait, whatever the memory limit."""
+"""The size to which a stream is trimmed, and that at which its writers wait, whatever the memory limit."""
 
 
 def least_limit_bytes(state: NodeState, key: Key) -> float:
@@ -37,7 +38,7 @@ def least_limit_bytes(state: NodeState, key: Key) -> float:
 
 
 def kept_bytes(state: NodeState, key: Key) -> float:
-    """Return the size to which a stream of messages is trimmed."""
+    """Return the size to which a stream is trimmed, if it is trimmed by size."""
     return min(KEPT_BYTES, ASSURED / 2 * least_limit_bytes(state, key))
 
 
@@ -48,13 +49,13 @@ def stored_bytes(state: NodeState, shard: int, key: Key) -> int:
 
 
 def admit(state: NodeState, shard: int, key: Key, growth: int) -> int:
-    """Return OK if the Pub/Sub data under `key` may grow, BUSY if the write must wait, and NO_ROOM if it is refused."""
+    """Return OK if the collection under `key` may grow, BUSY if the write must wait, and NO_ROOM if it is refused."""
     storage = state.storage
     limit = state.storage.limit_bytes or inf
     size = stored_bytes(state, shard, key)
     is_small = size <= kept_bytes(state, key)
-    will_shrink = is_messages(key) and not is_small
-    total = storage.store.collections.pubsub_bytes + growth
+    will_shrink = state.key_rules.is_trimmed_by_size(key) and not is_small
+    total = storage.store.collections.short_lived_bytes + growth
     is_free = storage.used_bytes + growth <= limit
     is_assured = growth <= 0 or total <= ASSURED * limit
     may_borrow = total <= BORROWED * limit or is_small
