@@ -7,12 +7,12 @@ callback reaches the owner, who then stops all processes, whereas asyncio alone 
 from __future__ import annotations
 
 import signal
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from asyncio import TimerHandle
+    from asyncio import Task, TimerHandle
 
 __all__ = ["Loop"]
 
@@ -27,25 +27,47 @@ class Loop:
 
         self._asyncio = asyncio.SelectorEventLoop()
         self._failure: BaseException | None = None
+        self._is_closing = False
+        self._tasks: set[Task[None]] = set()
+        """Keeps the tasks alive, because asyncio refers to them only weakly."""
         self._previous_handlers: dict[int, Any] = {}
         self._pending_signals: set[int] = set()
 
     def add(self, fd: int, callback: _Callback) -> None:
         """Call `callback` whenever `fd` is readable."""
-        self._asyncio.add_reader(fd, self._call, callback)
+        self._asyncio.add_reader(fd, self.call_now, callback)
 
     def remove(self, fd: int) -> None:
         """Stop watching `fd`. Call this before closing `fd`."""
         self._asyncio.remove_reader(fd)
 
+    def call_now(self, callback: _Callback) -> None:
+        """Call `callback` as a part of the current round. A task uses this for anything that concerns the owner."""
+        if self._is_closing:
+            return
+        self._asyncio.stop()  # takes effect at the end of this round
+        if self._failure is None:
+            try:
+                callback()
+            except BaseException as error:  # noqa: BLE001  # `run_once` raises it
+                self._failure = error
+
     def call_later(self, delay_s: float, callback: _Callback) -> TimerHandle:
         """Call `callback` once, `delay_s` seconds from now."""
-        return self._asyncio.call_later(delay_s, self._call, callback)
+        return self._asyncio.call_later(delay_s, self.call_now, callback)
 
     def post(self, callback: _Callback) -> None:
         """Schedule `callback` from any thread. Callbacks run in the order of posting. Does nothing after `close`."""
         with suppress(RuntimeError):
-            self._asyncio.call_soon_threadsafe(self._call, callback)
+            self._asyncio.call_soon_threadsafe(self.call_now, callback)
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None], *, cleanup: _Callback) -> Task[None]:
+        """Run `coroutine` as a task, and then call `cleanup`, even if the task is cancelled before its start."""
+        task = self._asyncio.create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.remove)
+        task.add_done_callback(lambda _: cleanup())
+        return task
 
     def on_signals(self, numbers: Iterable[int], callback: _Callback) -> None:
         """Call `callback` when one of the signals has arrived, before the descriptors that have become readable since.
@@ -78,16 +100,15 @@ class Loop:
             raise self._failure
 
     def close(self) -> None:
-        """Restore the previous signal handlers, and close the loop's own descriptors."""
+        """Cancel the tasks and wait for them, but run no further callback. Then restore the signal handlers."""
+        import asyncio
+
+        self._is_closing = True
+        while tasks := asyncio.all_tasks(self._asyncio):
+            for task in tasks:
+                task.cancel()
+            self._asyncio.run_until_complete(asyncio.wait(tasks))
         for number, handler in self._previous_handlers.items():
             self._asyncio.remove_signal_handler(number)
             signal.signal(number, signal.SIG_DFL if handler is None else handler)
         self._asyncio.close()
-
-    def _call(self, callback: _Callback) -> None:
-        self._asyncio.stop()  # takes effect at the end of this round
-        if self._failure is None:
-            try:
-                callback()
-            except BaseException as error:  # noqa: BLE001  # `run_once` raises it
-                self._failure = error

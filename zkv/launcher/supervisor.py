@@ -196,7 +196,6 @@ class Supervisor(ABC):
         except LaunchError:
             self._loop.close()
             raise
-        control: ControlServer | None = None
         manager_link: ManagerRequests | None = None
         cleanup = ExitStack()
         if printer is not None:
@@ -244,15 +243,13 @@ class Supervisor(ABC):
             self._services.close()
             if manager_link is not None:
                 manager_link.close()
-            if control is not None:
-                control.close()
             self.partitions.close()
             self._files.close()
             cleanup.close()
-            self._loop.close()
             self.run_dir.release()
             for reply in self._stop_replies:
                 reply.ok(**self._stop_result())
+            self._loop.close()  # sends the rest of each reply, and closes the control connections
         if self._failure is not None:
             raise self._failure
 

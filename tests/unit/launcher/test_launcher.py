@@ -406,10 +406,6 @@ class EchoServer:
         else:
             reply.ok(echo=request)
 
-    def close(self) -> None:
-        self.server.close()
-        self.server.close_connections()
-
     def serve_while(self, target: Any) -> list[Any]:
         results: list[Any] = []
 
@@ -439,7 +435,7 @@ def test_call_returns_reply_or_raises_its_error(loop: Loop, tmp_path: Path) -> N
     [error] = server.serve_while(lambda: call(run_dir, {"do": "break"}))
     assert "TypeError: unexpected" in str(error)
     assert server.serve_while(lambda: call(run_dir, request)) == [{"echo": request}]
-    server.close()
+    loop.close()
     with pytest.raises(NotRunning):  # the file still exists, but nothing is listening
         call(run_dir, request)
 
@@ -460,15 +456,13 @@ def test_malformed_request_is_refused(loop: Loop, tmp_path: Path, line: bytes) -
     check_wording(reply.pop("error"))
     assert reply == {"ok": False, "exit_status": 2}
     assert server.requests == []
-    server.close()
 
 
 def test_call_times_out_if_launcher_does_not_reply(loop: Loop, tmp_path: Path) -> None:
     run_dir = RunDir(tmp_path)
-    server = EchoServer(loop, run_dir)
+    EchoServer(loop, run_dir)
     with pytest.raises(NoAnswer):
         call(run_dir, {"do": "status"}, timeout_s=0.01)
-    server.close()
 
 
 # --- ports --------------------------------------------------------------------------------------------------------

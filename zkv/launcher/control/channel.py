@@ -7,31 +7,36 @@ and launchers of different releases exchange these messages.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import shlex
 import socket
 from collections.abc import Callable
+from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zkv.errors import START_COMMAND, LaunchError, NoAnswer, NotRunning
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
 from zkv.runtime.client.discovery import address_of, default_run_dir
 
+if TYPE_CHECKING:  # short commands import this module, and asyncio is slow to import
+    from asyncio import StreamReader, StreamWriter, Task
+
 __all__ = ["ControlReply", "ControlServer", "call"]
 
 _REQUEST_LIMIT_BYTES = 65536
 _SEND_TIMEOUT_S = 2.0
+_BACKLOG = 128
 
 
 class ControlReply:
-    """Sends the reply to one request, immediately or later. The client closes the connection."""
+    """Sends the reply to one request, immediately or later. Further replies are ignored."""
 
-    def __init__(self, connection: socket.socket) -> None:
-        self._connection: socket.socket | None = connection
+    def __init__(self, write: Callable[[bytes], None]) -> None:
+        self._write = write
+        self._is_sent = False
 
     def ok(self, **body: Any) -> None:
         self._send({"ok": True, **body})
@@ -40,28 +45,28 @@ class ControlReply:
         self._send({"ok": False, "error": message, "exit_status": exit_status, **details})
 
     def _send(self, body: dict[str, Any]) -> None:
-        connection = self._connection
-        self._connection = None
-        if connection is None:
-            return
-        # The client may have disconnected. Its request has been executed anyway.
-        with contextlib.suppress(OSError):
-            connection.settimeout(_SEND_TIMEOUT_S)
-            connection.sendall(json.dumps(body).encode() + b"\n")
-            connection.setblocking(False)
+        if not self._is_sent:
+            self._write(json.dumps(body).encode() + b"\n")
+            self._is_sent = True
 
 
 class ControlServer:
-    """Listens on the control socket and passes each request to `handle(request, reply)`."""
+    """Listens on the control socket and passes each request to `handle(request, reply)`, until the loop is closed."""
 
     def __init__(self, loop: Loop, run_dir: RunDir, handle: Callable[[dict[str, Any], ControlReply], None]) -> None:
         self._loop = loop
         self._handle = handle
-        self._connections: dict[socket.socket, bytes] = {}
         self._path = run_dir.socket
-        self._socket = self._listen()
+        self._listening = self._listen()
 
-    def _listen(self) -> socket.socket:
+    def repair(self) -> None:
+        """Recreate the socket if its file was deleted. Raises OSError."""
+        if not self._path.exists():
+            previous = self._listening
+            self._listening = self._listen()
+            previous.cancel()
+
+    def _listen(self) -> Task[None]:
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         umask = os.umask(0o177)
         try:
@@ -72,61 +77,38 @@ class ControlServer:
             raise
         finally:
             os.umask(umask)
-        listener.listen(16)
-        listener.setblocking(False)
-        self._loop.add(listener.fileno(), self._accept)
-        return listener
+        listener.listen(_BACKLOG)  # clients may connect before the loop runs
+        return self._loop.spawn(self._accept(listener), cleanup=listener.close)
 
-    def repair(self) -> None:
-        """Recreate the socket if its file was deleted. Raises OSError."""
-        if not self._path.exists():
-            listener = self._listen()
-            self.close()
-            self._socket = listener
+    async def _accept(self, listener: socket.socket) -> None:
+        import asyncio
 
-    def close(self) -> None:
-        """Stop listening. Open connections stay open, so that their clients see end of file when the launcher exits."""
-        self._loop.remove(self._socket.fileno())
-        self._socket.close()
+        def on_connection(reader: StreamReader, writer: StreamWriter) -> None:
+            self._loop.spawn(self._serve(reader, writer), cleanup=writer.transport.abort)
 
-    def close_connections(self) -> None:
-        """Close the open connections. This is needed only if the process continues after `close`, as in tests."""
-        for connection in self._connections:
-            self._loop.remove(connection.fileno())
-            connection.close()
-        self._connections.clear()
+        server = await asyncio.start_server(
+            on_connection, sock=listener, limit=_REQUEST_LIMIT_BYTES, backlog=_BACKLOG, start_serving=False
+        )
+        with closing(server):
+            await server.start_serving()
+            await asyncio.Future()  # since Python 3.12, `serve_forever` would not end while a connection is open
 
-    def _accept(self) -> None:
-        try:
-            connection, _ = self._socket.accept()
-        except OSError:
-            return
-        connection.setblocking(False)
-        self._connections[connection] = b""
-        self._loop.add(connection.fileno(), lambda: self._read(connection))
+    async def _serve(self, reader: StreamReader, writer: StreamWriter) -> None:
+        import asyncio
 
-    def _read(self, connection: socket.socket) -> None:
-        try:
-            data = connection.recv(_REQUEST_LIMIT_BYTES)
-        except BlockingIOError:
-            return
-        except OSError:
-            data = b""
-        text = self._connections[connection] + data
-        if not data or len(text) > _REQUEST_LIMIT_BYTES:
-            self._loop.remove(connection.fileno())
-            del self._connections[connection]
-            connection.close()
-            return
-        line, newline, _ = text.partition(b"\n")
-        # A client sends only one request, so anything after the first line is discarded.
-        self._connections[connection] = b"" if newline else text
-        if not newline:
-            return
-        reply = ControlReply(connection)
+        writer.transport.set_write_buffer_limits(0)  # `drain` then waits for the last byte
+        with suppress(OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError, asyncio.CancelledError):
+            line = await reader.readuntil(b"\n")
+            self._loop.call_now(lambda: self._execute(line, ControlReply(writer.write)))
+            while await reader.read(_REQUEST_LIMIT_BYTES):
+                pass  # the client closes the connection when it has the reply
+        with suppress(OSError):
+            await asyncio.wait_for(writer.drain(), _SEND_TIMEOUT_S)
+
+    def _execute(self, line: bytes, reply: ControlReply) -> None:
         try:
             request = json.loads(line)
-        except ValueError:
+        except (ValueError, RecursionError):
             request = None
         if not isinstance(request, dict):
             reply.error("a request must be one JSON object on one line", exit_status=2)
@@ -143,7 +125,7 @@ def call(
 ) -> dict[str, Any]:
     """Send a request to the launcher of `run_dir` and return its reply.
 
-    With `until_gone`, return only after the launcher has exited. Raises NotRunning if there is no launcher, and
+    With `until_gone`, return only when the launcher is exiting. Raises NotRunning if there is no launcher, and
     LaunchError if it replies with an error or does not reply within `timeout_s` seconds.
     """
     if run_dir.is_copy:  # a copy made with hard links even shares the socket of its original
@@ -160,7 +142,7 @@ def call(
             with connection.makefile("rb") as lines:
                 line = lines.readline()
                 if until_gone and line:
-                    lines.read()  # returns when the launcher exits, which closes the connection
+                    lines.read()  # the launcher closes the connection as its last step
         except (FileNotFoundError, NotADirectoryError, ConnectionError):
             on = run_dir.read().get("on") or ""
             if on.startswith("ssh:"):

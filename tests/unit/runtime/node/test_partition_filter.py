@@ -242,7 +242,7 @@ class ControlRequest:
     def __init__(self) -> None:
         self._connection, theirs = socket.socketpair()
         self._theirs = theirs
-        self.reply = ControlReply(theirs)
+        self.reply = ControlReply(theirs.sendall)
 
     def result(self) -> dict[str, object] | None:
         self._connection.setblocking(False)
