@@ -32,8 +32,8 @@ from typing import Any, Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.failures.slow_replica import cluster
 from experiments.shared.filling import fill, key_of
+from experiments.shared.forwarded_cluster import forwarded_cluster
 from experiments.shared.progress import announced, steps
 from experiments.shared.record import experiment, record
 from tests.support.measuring import median_of
@@ -184,7 +184,7 @@ def main(runs: int, seconds: float, quick: bool) -> None:
     if quick:
         runs, seconds = 1, 0.5
     rows: dict[str, dict[str, list[dict[str, float]]]] = {way: {state: [] for state in STATES} for way in WAYS}
-    with cluster() as (manager, slowness, pid), running(hinder, pid) as hindrance:
+    with forwarded_cluster() as (manager, slowness, pid), running(hinder, pid) as hindrance:
         with Client(manager, timeout_s=20) as kv:
             fill(kv, range(KEYS), VALUE_BYTES)
         with AdminLink(manager, timeout_s=10) as link:

@@ -25,12 +25,11 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.memory.expiry import Flow
 from experiments.shared.filling import key_of
 from experiments.shared.progress import announced, steps
 from experiments.shared.record import experiment, record
@@ -47,6 +46,23 @@ STEP_MS: Final = 10
 
 Written = tuple[Key, int, int]
 """A key, its former expiry (0: it had none) and its new one."""
+
+
+class Flow(NamedTuple):
+    """Keys that are rewritten one after the other, for ever."""
+
+    space: int
+    """How many keys there are. Three quarters of them exist at any moment."""
+    cycle_s: float
+    """Time between two rewrites of a key. Its TTLs are between 0 and twice that."""
+
+    def left_at_first(self, number: int, rng: random.Random) -> float | None:
+        """Return a key's remaining TTL at the start, or None if it has expired. This assumes a steady state in which
+        key 0 is rewritten next.
+        """
+        age_s = self.cycle_s * (1 - number / self.space)
+        left_s = rng.uniform(0, 2 * self.cycle_s) - age_s
+        return left_s if left_s > 0.01 else None
 
 
 class Wheel:
@@ -113,7 +129,8 @@ class Stopwatch:
 def measure(way: str, keys: int, writes_per_s: int, seconds: int, seed: int) -> dict[str, Any]:
     """Keep about `keys` keys for some seconds of virtual time."""
     space = keys * 4 // 3  # three quarters of them exist at any moment
-    flow, rng = Flow(space, space / writes_per_s, seed), random.Random(seed)
+    flow = Flow(space, space / writes_per_s)
+    rng = random.Random(seed)
     names = [key_of(number) for number in range(space)]
     expiries: dict[Key, int] = {}
     for number, name in enumerate(names):

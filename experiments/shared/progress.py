@@ -26,8 +26,6 @@ from experiments.shared import ticker
 INTERVAL_S: Final = 10.0
 EXPECTED_VARIABLE: Final = "BENCH_EXPECTED_S"
 """The time that bench.py expects with the options that it passes. It replaces the script's own estimate."""
-SILENT_VARIABLE: Final = "BENCH_SILENT"
-"""Set by a script that runs other scripts and reports the progress itself."""
 
 Item = TypeVar("Item")
 Main = Callable[..., None]
@@ -70,9 +68,6 @@ def announced(estimate: float | Callable[..., float], *, has_own_progress: bool 
     def decorate(main: Main) -> Main:
         @functools.wraps(main)
         def run(**options: Any) -> None:
-            if os.environ.get(SILENT_VARIABLE):
-                main(**options)
-                return
             expected_s = _announce(estimate, options)
             if has_own_progress:
                 main(**options)

@@ -1,4 +1,4 @@
-"""The worker of `release` and `locks`. It measures whichever version of zkv is on its path.
+"""The worker of `release`. It measures whichever version of zkv is on its path.
 
 Its arguments are a number of nodes and "secure", "open" or "disk", to start a cluster with three replicas and 1,024
 shards, or else the endpoint of a manager. Each input line names a function of `commands`, whose result is printed.
@@ -32,9 +32,7 @@ TURN_S: Final = 0.03
 """Turns are short, so that both versions see the same state of the machine."""
 CONCURRENT_TURN_S: Final = 0.1
 CONCURRENT_CALLS: Final = ("get", "put", "100 puts", "transfer in two shards", "put, take and done")
-LOCK_CALLERS: Final = (1, 4, 100)
 TIMEOUT_S: Final = 60.0
-"""The last of many callers may wait long for a lock on a busy machine."""
 
 Cases = dict[str, Callable[[], float]]
 """Measurements by name."""
@@ -144,9 +142,9 @@ async def tasks_ms(call: Callable[[str], Awaitable[object]], keys: list[str]) ->
     return 1000 * (time.perf_counter() - began_s) / total
 
 
-def concurrent_cases(kv: Client, async_kv: AsyncClient, runner: asyncio.Runner) -> tuple[Cases, Cases]:
-    """Return the measurements of locks, and those of other calls with several callers."""
-    pool = ThreadPoolExecutor(max(LOCK_CALLERS))  # it starts its threads only when they are needed
+def concurrent_cases(kv: Client, async_kv: AsyncClient, runner: asyncio.Runner) -> Cases:
+    """Return the measurements of calls with several callers."""
+    pool = ThreadPoolExecutor(4)  # it starts its threads only when they are needed
     blocking_calls = single_calls(kv)
     async_calls = single_calls(async_kv)
 
@@ -156,17 +154,11 @@ def concurrent_cases(kv: Client, async_kv: AsyncClient, runner: asyncio.Runner) 
     def run_tasks(name: str, keys: list[str]) -> float:
         return runner.run(tasks_ms(async_calls[name], keys))
 
-    locks: Cases = {}
-    for kind, measure in (("threads", run_threads), ("tasks", run_tasks)):
-        for callers in LOCK_CALLERS:
-            locks[f"{kind}: {callers}, a lock each"] = partial(measure, "lock", KEYS[:callers])
-            if callers > 1:
-                locks[f"{kind}: {callers}, one lock"] = partial(measure, "lock", KEYS[:1] * callers)
-    others: Cases = {}
+    cases: Cases = {}
     for name in CONCURRENT_CALLS:
-        others[f"{name} by 4 threads"] = partial(run_threads, name, KEYS[:4])
-        others[f"{name} by 100 tasks"] = partial(run_tasks, name, KEYS[:100])
-    return locks, others
+        cases[f"{name} by 4 threads"] = partial(run_threads, name, KEYS[:4])
+        cases[f"{name} by 100 tasks"] = partial(run_tasks, name, KEYS[:100])
+    return cases
 
 
 def cpu_ms(cluster: LocalCluster) -> float:
@@ -208,13 +200,11 @@ def commands(
     calls |= {f"{name} with asyncio": partial(run_async, call) for name, call in single_calls(async_kv).items()}
     calls["mget"] = lambda: call_ms(lambda _: kv.mget(list(BATCH)), KEYS[:2])
     calls["mput"] = lambda: call_ms(lambda _: kv.mput(BATCH), KEYS[:2])
-    locks, concurrent = concurrent_cases(kv, async_kv, runner)
-    calls |= concurrent
+    calls |= concurrent_cases(kv, async_kv, runner)
     names = ";".join(calls)
     calls["mput-large"] = lambda: call_ms(lambda _: kv.mput(LARGE_BATCH), KEYS[:1])
     calls["hash"] = lambda: call_ms(lambda key: kv.hash(f"hash:{key}").update(FIELDS), KEYS[:2])
-    lists = {"calls": lambda: names, "locks": lambda: ";".join(locks)}
-    return {"manager": lambda: kv.manager, "idle": idle, "failover": failover, **lists, **calls, **locks}
+    return {"manager": lambda: kv.manager, "idle": idle, "failover": failover, "calls": lambda: names, **calls}
 
 
 def main() -> None:

@@ -15,8 +15,7 @@ pytestmark = [pytest.mark.process, pytest.mark.every_commit]
 
 TIMEOUT_S = 0.75 * NO_FAILOVER["dead_ms"] / 1000
 """The timeout of the shop's calls. On a starved machine, an order can wait for the queue's key for several seconds.
-A call still fails if the cluster notices a stop or a kill only by the node's silence. `experiments/failures/shop.py`
-measures the requests, with the default timeout.
+A call still fails if the cluster notices a stop or a kill only by the node's silence.
 """
 
 

@@ -28,7 +28,6 @@ UNANNOUNCED = {
     "memory/watched_node.py": "is started by experiments",
     "shared/slow_sync.py": "is started by an experiment",
     "shared/ticker.py": "is started by experiments",
-    "soak/endurance_application.py": "is started by an experiment",
     "speed/release_worker.py": "is started by an experiment",
     "speed/surveyed/redis_bulk.py": "is started by an experiment",
 }
@@ -94,12 +93,6 @@ def announcement(command, arguments, monkeypatch):
         ("latency.stress", "--duration 1h", "about 60 minutes"),
         ("latency.stress", "--duration 1h --quick", "about 10 seconds"),
         ("latency.idle", "--gets 0 --seconds 10", "about 25 seconds"),
-        ("failures.false_alarm", "--seconds 600", "about 10 minutes"),
-        ("failures.slow_replica", "--runs 20", "about 6 minutes"),
-        ("gateway.faults", "--jobs 300", "about 3 minutes"),
-        ("memory.full_cache", "--seconds 60", "about 2 minutes"),
-        ("security.attacks", "flood --seconds 20", "about 35 seconds"),
-        ("soak.endurance", "--minutes 5", "about 5 minutes"),
         ("soak.prove", "--minutes 60", "about 60 minutes"),
         ("soak.prove", "--seeds 1000", "about 47 minutes"),
     ],
@@ -128,11 +121,6 @@ def test_fixed_time_is_promised_only_for_the_default_options(arguments, expected
 def test_time_from_bench_replaces_that_of_the_script(monkeypatch):
     monkeypatch.setenv(progress.EXPECTED_VARIABLE, "300")
     assert announcement(fixed, ["main", "--rounds", "9"], monkeypatch)[1] == 300
-
-
-def test_script_that_another_one_runs_prints_only_its_results(monkeypatch):
-    monkeypatch.setenv(progress.SILENT_VARIABLE, "1")
-    assert CliRunner().invoke(fixed, ["main"]).output == "result\n"
 
 
 @contextmanager

@@ -161,6 +161,31 @@ LOADS = {
 }
 
 
+@pytest.mark.slow
+@on_host(QuietPrograms, SETTINGS, _namespace="recipes", timeout_s=3.0)
+async def test_writes_of_other_keys_cost_no_more_beside_many_watches_than_beside_few(part, monkeypatch):
+    monkeypatch.setattr("tests.simulator.processes.STEP_DELAY_MS", (0.01, 0.01))
+    monkeypatch.setattr("tests.simulator.faults.forged_frames.STEP_INTERVAL", 10**9)
+    kv = part.kv
+    meter = Meter(part.sim)
+    polls = []
+
+    async def node_calls_with_more_watches(count):
+        prefixes = [f"room:{len(polls) + number}:" for number in range(count)]
+        watches = await asyncio.gather(*(kv.watch(prefix).__aenter__() for prefix in prefixes))
+        polls.extend(asyncio.create_task(watch.poll()) for watch in watches)
+        await asyncio.sleep(0.5)  # until the nodes hold the polls
+        costs = [await measure(meter, kv, OPERATIONS[name]) for name in ("put", "mput of 200")]
+        return [cost[COLUMNS.index("node_calls")] for cost in costs]
+
+    few = await node_calls_with_more_watches(10)
+    many = await node_calls_with_more_watches(300)
+    assert many == pytest.approx(few, rel=TOLERANCE)
+    assert not any(poll.done() for poll in polls)
+    for poll in polls:
+        poll.cancel()
+
+
 @on_host(QuietPrograms, SETTINGS, _namespace="recipes", timeout_s=3.0)
 async def test_freeing_collections_needs_fewer_calls_than_loading_them(part, monkeypatch):
     monkeypatch.setattr("tests.simulator.faults.forged_frames.STEP_INTERVAL", 10**9)

@@ -1,4 +1,4 @@
-"""Measure a well-behaved client while one of `attackers.py` runs against its local cluster."""
+"""Run a well-behaved client while one of `attackers.py` runs against its local cluster."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.support.attackers import LET_IN, Target
-from tests.support.measuring import paced, rss_bytes, summary
+from tests.support.measuring import paced, rss_bytes
 from zkv import LocalCluster, ZkvError
 from zkv.core.shardmap import shard_of
 
@@ -27,7 +27,7 @@ def rejected(cluster: LocalCluster) -> Counter[str]:
 
 
 def run_attack(
-    cluster: LocalCluster, name: str, seconds: float, *, calm_s: float, until: str = "", is_direct: bool = False
+    cluster: LocalCluster, name: str, seconds: float, *, until: str = "", is_direct: bool = False
 ) -> dict[str, Any]:
     """Run one attack and return its effect. With `until`, extend it up to 30-fold until that kind of rejection is
     counted.
@@ -50,7 +50,7 @@ def run_attack(
             except ZkvError as error:
                 errors.append(str(error))
 
-        calm = paced(call, PER_S, calm_s)
+        call()  # records the memory before the attack
         command = [sys.executable, "-m", "tests.support.attackers", name, json.dumps(target)]
         with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as attacker:
             assert attacker.stdout is not None
@@ -66,9 +66,6 @@ def run_attack(
     return {
         "errors": len(errors),
         "let_in": let_in,
-        "map_changes": cluster.health()["map_version"] - health["map_version"],
-        "calm": summary(calm),
-        "attacked": summary(attacked),
         "grown_mb": round((max(sizes) - sizes[0]) / 1e6),
         "rejected": dict(rejected(cluster) - before),
     }

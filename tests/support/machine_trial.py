@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
@@ -17,16 +16,14 @@ from zkv.launcher.files.rundir import RunDir
 from zkv.runtime.client.admin_link import AdminLink
 
 HOSTS: Final = ("alpha", "beta", "gamma", "delta", "epsilon")
-DAEMONS: Final = {"slurm": "slurmd", "ssh": "sshd"}
 
 
 class Trial:
-    """A cluster that runs on a `Site`, and its measurements."""
+    """A cluster that runs on a `Site`, and what its load has found."""
 
     def __init__(self, site: Site) -> None:
         self.site = site
         self.run_dir = RunDir(site.home / ".zkv" / "default")
-        self.spans_s: dict[str, tuple[float, float]] = {}
         self.figures: dict[str, Any] = {}
 
     def status(self) -> dict[str, Any]:
@@ -48,10 +45,9 @@ class Trial:
 
     def strike(self, what: str, name: str, fault: Callable[[dict[str, Any]], Any], nodes: int) -> None:
         """Inject a fault into a node, and wait until the cluster is healthy without that process."""
-        node, began_s = self.node(name), time.monotonic()
+        node = self.node(name)
         fault(node)
         until(lambda: self.is_healthy(nodes, node["boot"]), f"healthy after {what}")
-        self.spans_s[what] = began_s, time.monotonic()
         until(lambda: sum(bool(manager["endpoint"]) for manager in self.status()["managers"]) == 3, "three managers")
 
     @contextmanager
@@ -62,11 +58,7 @@ class Trial:
             loaded(status["manager"]["endpoint"], 1, pace_s=0.005) as load,
         ):
             yield
-        faults = {
-            what: {"healthy_s": round(span[1] - span[0], 1), "longest_call_ms": round(load.latencies_ms(*span)[-1])}
-            for what, span in self.spans_s.items()
-        }
-        self.figures |= {"faults": faults, "written": load.acknowledged, "lost": load.lost, "errors": load.errors}
+        self.figures = {"lost": load.lost, "errors": load.errors}
 
 
 def inject_slurm_faults(trial: Trial) -> None:

@@ -8,8 +8,6 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-FRACTIONS: Final = (0.1, 0.25, 0.5, 0.75, 0.9, 0.95, 0.98, 0.99, 0.995, 0.999, 1.0)
-"""The fractions whose percentiles `curve` returns."""
 TICKS_PER_S: Final = 100
 """Unit of the CPU times in /proc/PID/stat."""
 
@@ -44,12 +42,6 @@ def summary(took_ms: Sequence[float]) -> dict[str, float]:
         "longest_ms": ordered[-1] if ordered else float("nan"),
     }
     return {name: round(figure, 3) for name, figure in figures.items()}
-
-
-def curve(took_ms: Sequence[float]) -> list[list[float]]:
-    """Return a distribution as [[fraction, milliseconds], …], for drawing."""
-    ordered = sorted(took_ms)
-    return [[fraction, round(percentile(ordered, fraction), 3)] for fraction in FRACTIONS]
 
 
 def median_of(rows: Sequence[dict[str, float]], name: str) -> float:

@@ -33,12 +33,12 @@ PAGES: Final = ("/orders", "/best-sellers", "/prices", "/health")
 
 
 @contextmanager
-def running_shop(cluster: LocalCluster, timeout_s: float, namespace: str = NAMESPACE) -> Iterator[str]:
+def running_shop(cluster: LocalCluster, timeout_s: float) -> Iterator[str]:
     """Start two uvicorn workers and two workers for the invoices, and yield the shop's URL.
 
     `timeout_s` is the timeout of their calls. The warnings of the web servers are copied to standard error at the end.
     """
-    address = cluster.manager.replace("tcp://", "zkv://") + f"/{namespace}?timeout_s={timeout_s}"
+    address = cluster.manager.replace("tcp://", "zkv://") + f"/{NAMESPACE}?timeout_s={timeout_s}"
     python = ["env", f"--chdir={SHOP}", f"ZKV_MANAGER={address}", sys.executable, "-m"]
     (port,) = free_ports(1)
     server = ["uvicorn", "shop.web:app", f"--port={port}", "--workers=2", "--timeout-graceful-shutdown=1"]
@@ -58,7 +58,6 @@ class Request(NamedTuple):
     step: str
     """The step of the trial in which the request ended."""
     route: str
-    took_s: float
     failure: str
 
 
@@ -92,14 +91,13 @@ class Trial:
             self._request(browser, "GET", PAGES[number % len(PAGES)])
 
     def _request(self, browser: httpx2.Client, method: str, path: str, content: Any = None) -> None:
-        started_s = time.monotonic()
         try:
             status = browser.request(method, path, json=content).status_code
             failure = "" if status == 200 else f"status {status}"
         except httpx2.TransportError as error:
             failure = repr(error)
         route = f"{method} /{path.split('/')[1]}"
-        self.requests.append(Request(self.step, route, time.monotonic() - started_s, failure))
+        self.requests.append(Request(self.step, route, failure))
         time.sleep(PAUSE_S)
 
     def wait_for_requests(self, count: int) -> None:
@@ -115,12 +113,12 @@ class Trial:
 
 
 def run_trial(
-    cluster: LocalCluster, customers: int, requests_per_step: int, timeout_s: float, namespace: str = NAMESPACE
+    cluster: LocalCluster, customers: int, requests_per_step: int, timeout_s: float
 ) -> tuple[Trial, list[str]]:
     """Restart each process in turn, and then kill the primary of the queue. Return what was wrong with the orders."""
     with (
-        running_shop(cluster, timeout_s, namespace) as url,
-        cluster.client(namespace=namespace, timeout_s=LIMIT_S) as kv,
+        running_shop(cluster, timeout_s) as url,
+        cluster.client(namespace=NAMESPACE, timeout_s=LIMIT_S) as kv,
         AdminLink(cluster.manager, timeout_s=30) as link,
         ThreadPoolExecutor(customers) as pool,
     ):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 import subprocess
-import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -20,8 +19,6 @@ from zkv.runtime.client.admin_link import AdminLink
 MANAGERS: Final = ("manager1", "manager2", "manager3")
 FAULTS: Final = ("killed", "stopped", "cut off", "cut off from nodes")
 NODES: Final = 4
-SPAN_S: Final = 2.0
-"""Length of the measurement windows before and after a fault."""
 
 
 class Cluster(Closing):
@@ -91,12 +88,9 @@ class Cluster(Closing):
         self._stack.close()
 
 
-def depose(cluster: Cluster, fault: str, node: str = "", span_s: float = 0.0) -> tuple[float, float]:
-    """Inject a fault into the leader, kill `node` too, and repair both. Return the times of the fault and of the new
-    leader's first reply.
-    """
+def depose(cluster: Cluster, fault: str, node: str = "") -> None:
+    """Inject a fault into the leader, kill `node` too, wait for a new leader, and repair both."""
     leader = cluster.leader()
-    began_s = time.monotonic()
     repair = cluster.strike(leader, fault)
     if node:
         cluster.strike(node, "killed")
@@ -107,12 +101,9 @@ def depose(cluster: Cluster, fault: str, node: str = "", span_s: float = 0.0) ->
         return False
 
     until(is_replaced, "another manager leads")
-    led_s = time.monotonic()
     if node:
         until(lambda: sum(listed["state"] == "up" for listed in cluster.link.status()["nodes"]) < NODES, "it is missed")
-    time.sleep(max(0.0, began_s + span_s - time.monotonic()))
     repair()
     if node:
         cluster.start(node)
     cluster.settle()
-    return began_s, led_s

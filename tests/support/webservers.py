@@ -70,7 +70,7 @@ def _request(port: int, path: str) -> int | str:
 
 
 def measure(server: str, users: int, requests: int) -> dict[str, Any]:
-    """Run one server, and return the numbers of requests, and the failures by kind."""
+    """Run one server, and return the number of requests after the kill, and the failures by kind."""
     (port,) = free_ports(1)
     time_to_kill, killed = threading.Event(), threading.Event()
 
@@ -100,5 +100,6 @@ def measure(server: str, users: int, requests: int) -> dict[str, Any]:
             finally:
                 killed.set()
             total = sum(visits, Counter[str]())
-    counts = {name: total.pop(name, 0) for name in ("requests", "after_kill")}
-    return {**counts, "failed": total.total(), "failures": dict(total)}
+    del total["requests"]
+    after_kill = total.pop("after_kill", 0)
+    return {"after_kill": after_kill, "failures": dict(total)}

@@ -31,6 +31,8 @@ from zkv.launcher.processes import child_environment, python_command
 from zkv.runtime.system import die_with
 
 GATEWAYS: Final = 2
+KILL_INTERVALS_S: Final = (8.0, 16.0)
+"""On a busy machine, a gateway needs several seconds to start."""
 GATEWAY_KILLS: Final = "gateways killed"
 
 Read = Callable[[], bool]
@@ -91,10 +93,6 @@ class GatewayCrew(Crew):
     member_type = RedisMember
     job: RedisJob
     program: ClassVar[Sequence[str]] = python_command("zkv.cli.gateway")
-    kill_intervals_s: ClassVar[Sequence[float]] = (8.0, 16.0)
-    """On a busy machine, a gateway needs several seconds to start."""
-    victims: ClassVar[Sequence[int]] = range(GATEWAYS)
-    """The indexes of the gateways that are killed."""
 
     def __init__(self, pool: WorkerPool, job: MemberJob, access: Access | None = None) -> None:
         """`access` is needed if the cluster has a secret."""
@@ -137,8 +135,8 @@ class GatewayCrew(Crew):
         if self._next_kill_s is not None:
             if time.monotonic() < self._next_kill_s:
                 return
-            self.kill_gateway(self.rng.choice(self.victims))
-        self._next_kill_s = time.monotonic() + self.rng.choice(self.kill_intervals_s)
+            self.kill_gateway(self.rng.randrange(GATEWAYS))
+        self._next_kill_s = time.monotonic() + self.rng.choice(KILL_INTERVALS_S)
 
     def kill_gateway(self, index: int) -> None:
         """Kill a gateway just after a client has sent a write through one of the gateways, and start it again."""

@@ -1,11 +1,16 @@
-"""A failover is invisible to subscribers, scans, scripts and EXEC. Other files cover plain writes and waits."""
+"""A failover is invisible to subscribers, scans, scripts, EXEC and RQ. Other files cover plain writes and waits."""
 
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
 import pytest
+from redis import Redis
+from rq import Queue
 
+from tests.process.support import WAIT_S, eventually
 from tests.support.gateway import OK, RawClient
+from tests.support.processes import Children
 from zkv.gateway.pubsub.subscriptions import MESSAGES
 
 pytestmark = pytest.mark.process
@@ -104,3 +109,20 @@ def test_each_exec_that_pops_and_then_uses_the_key_takes_effect_once(cluster, as
     for number in rounds_during_failover(cluster, kv.locate("counter")):
         requests = [["multi"], ["lpop", "counter"], ["rpush", "counter", number], ["incr", "rounds"], ["exec"]]
         assert ask.pipeline(requests)[-1] == [b"%d" % (number - 1), 1, number]
+
+
+def test_rq_worker_runs_each_job_once(cluster, gateway, kv, tmp_path):
+    url = f"redis://127.0.0.1:{gateway.port}?socket_timeout={4 * WAIT_S}"
+    command = [sys.executable, "-m", "rq.cli", "worker", "--url", url, "--worker-class", "rq.SimpleWorker"]
+    with Redis.from_url(url) as redis, Children() as children:
+        queue = Queue(connection=redis)
+        worker = children.start("worker", command)
+        jobs = []
+        for number in rounds_during_failover(cluster, kv.locate(queue.key)):
+            directories = [str(tmp_path / f"{number}.{part}") for part in range(3)]
+            jobs += [queue.enqueue("os.mkdir", directory) for directory in directories]  # a second run would fail
+            eventually(lambda: queue.count < 3, "the worker takes a job")
+        eventually(lambda: queue.finished_job_registry.count == len(jobs), "all jobs have finished")
+        assert [len(job.results()) for job in jobs] == [1] * len(jobs)
+        assert queue.failed_job_registry.count == 0
+        assert worker.poll() is None

@@ -65,7 +65,7 @@ def test_cluster_keeps_serving_under_attack_on_the_direct_port(cluster, name):
 def check_attack(cluster, name, counted_as, is_direct=False):
     log = cluster.run_dir / "server1.log"
     logged = log.read_text().count("rejected")
-    figures = run_attack(cluster, name, 0.7, calm_s=0.01, until=counted_as, is_direct=is_direct)
+    figures = run_attack(cluster, name, 0.7, until=counted_as, is_direct=is_direct)
     assert (figures["errors"], figures["let_in"]) == (0, False)
     assert figures["grown_mb"] < 500
     assert not counted_as or counted_as in figures["rejected"]

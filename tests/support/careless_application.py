@@ -1,6 +1,6 @@
-"""The program that `endurance.py` runs. It uses zkv carelessly for a while and exits without closing its clients.
+"""A program that uses zkv carelessly for a while and exits without closing its clients.
 
-    python experiments/soak/endurance_application.py MANAGER SEED SECONDS
+    python -m tests.support.careless_application MANAGER SEED SECONDS
 
 It prints one line of JSON for each action. It exits with status 1 and an explanation if an action raised an unexpected
 exception, took too long, or leaked descriptors or threads.
