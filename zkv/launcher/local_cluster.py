@@ -434,7 +434,7 @@ class LocalCluster:
         names = [node["name"] for node in reply["nodes"]]
         if wait:
             self._wait(timeout_s, healthy=False)
-        if reply.get("note") and not self._has_given_shards:
+        if reply["note"] and not self._has_given_shards:
             warnings.warn(reply["note"], RuntimeWarning, stacklevel=2)
         return names if count is not None else names[0]
 

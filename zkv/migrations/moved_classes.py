@@ -16,9 +16,7 @@ _MOVES: Final = (
     # class, its stored module, its module today
     ("JobError", "zkv.client.recipes.queues.causes", "zkv.client.queues.causes"),
     ("JobStatus", "zkv.client.recipes.queues.job", "zkv.client.queues.job"),
-    # A worker of 0.7 pickles these for its children.
     ("JobSource", "zkv.client.recipes.queues.job", "zkv.client.queues.job"),
-    ("PortableJob", "zkv.client.recipes.queues.delegation", "zkv.client.queues.delegation"),
 )
 STORED_MODULES: Final = {(current, name): stored for name, stored, current in _MOVES}
 """(today's module, class) -> the module that is stored."""

@@ -17,7 +17,6 @@ from typing import Any, Final, NamedTuple
 
 from zkv import Job
 from zkv.client.internal.claims import PortableJob, claim_state, set_claim_state
-from zkv.migrations.moved_classes import unpickle
 
 PROTOCOL: Final = 1
 """The version of all that is pickled here, including the options, the jobs and the errors, and of the child's signals.
@@ -83,7 +82,7 @@ async def receive(reader: asyncio.StreamReader) -> Any:
     """Return the next message, or None if the other side has closed the socket."""
     try:
         (length,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
-        return unpickle(await reader.readexactly(length))
+        return pickle.loads(await reader.readexactly(length))
     except (EOFError, ConnectionError):
         return None
 
@@ -92,7 +91,7 @@ def receive_blocking(channel: socket.socket) -> Any:
     """Like `receive`, for a blocking socket."""
     try:
         (length,) = _LENGTH.unpack(_read_exactly(channel, _LENGTH.size))
-        return unpickle(_read_exactly(channel, length))
+        return pickle.loads(_read_exactly(channel, length))
     except (EOFError, ConnectionError):
         return None
 
