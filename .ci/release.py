@@ -13,10 +13,10 @@ To make a release:
    each installed version of Python, or for those in `PYTHONS`.
 4. Upload `dist/*` with twine, and tag the commit. Before the first upload, check that the name is free on PyPI, set
    `project_urls` in `setup.cfg`, and change the README's install command.
-5. Run `python -m tests.compat.write_fixtures COMMIT`, and enter the commit and its version in
-   `tests/compat/releases.py`. Set the next version and cluster version, delete the guards of the previous cluster
-   version, and begin CHANGELOG.md again. Upgrade steps that stored data still needs move to
-   `docs/operating/upgrading.md`.
+5. Extend `tests/compat/write_fixtures.py` by the data that the release has added, run it with the commit, and enter
+   the commit and its version in `tests/compat/releases.py`. Empty `CORRECTIONS` in `test_manual_of_release.py`.
+6. Set the next version and cluster version, delete the guards of the previous cluster version, and begin CHANGELOG.md
+   again. Upgrade steps that stored data still needs move to `docs/operating/upgrading.md`.
 """
 
 from __future__ import annotations
