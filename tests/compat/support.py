@@ -23,10 +23,11 @@ def versions_with(name):
     return sorted(path.relative_to(FIXTURES).parts[0] for path in FIXTURES.glob(f"*/{name}"))
 
 
-def copy_of(version, name, directory):
+def copy_of(version, name, directory, *, has_crashed=False):
     """Copy a fixture directory, because opening it changes it. Git does not keep the permissions of secrets.
 
-    The directories of nodes that did not record a clean stop are accepted, as `zkv admin recover --yes` does.
+    The directories of nodes that did not record a clean stop are accepted, as `zkv admin recover --yes` does. With
+    `has_crashed`, they instead count as the originals, whose machine has restarted since.
     """
     from zkv.runtime.wal import node_directory  # earlier releases import this module too
 
@@ -34,7 +35,11 @@ def copy_of(version, name, directory):
     for secret in copy.rglob("secret"):
         secret.chmod(0o600)
     for extent in list(copy.rglob("extent")):
-        if node_directory.doubt_about_copy(extent.parent):
+        if has_crashed:
+            lock = extent.with_name("lock")
+            lock.touch()
+            lock.write_text(f"{lock.stat().st_ino} an-earlier-boot disk")
+        elif node_directory.doubt_about_copy(extent.parent):
             node_directory.recover(extent.parent)
     for plan in copy.rglob("plan.json"):  # as if the release had written it here
         set_origin(plan, os.path.realpath(plan.parent), plan.parent.stat().st_ino, socket.gethostname())

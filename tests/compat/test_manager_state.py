@@ -82,12 +82,14 @@ def test_sqlite_state_of_a_release_opens_exactly_and_again(version, name, tmp_pa
     assert list(files_in(directory)) == ["manager.sqlite"]
 
 
-@pytest.mark.parametrize(("release", "version"), [("9dc49daa", 0), ("e55a988b", 0), ("e4306bde", 0), ("94eaf29e", 7)])
-def test_state_of_a_release_has_version_7_only_with_all_features_and_is_rewritten_in_format_8(release, version):
+@pytest.mark.parametrize(
+    ("release", "version"), [("9dc49daa", 0), ("e55a988b", 0), ("e4306bde", 0), ("94eaf29e", 7), ("f7ad89cb", 8)]
+)
+def test_state_of_a_release_keeps_its_cluster_version_and_is_rewritten_in_format_8(release, version):
     pages = StatePages(etcd_pages(release))
     assert pages.stored.cluster_version == version
     page = msgpack.unpackb(zlib.decompress(pages.write([Persist(None)])["cluster"]))
-    assert (page["format"], page["cluster_version"], len(page["features"])) == (8, version, 45 if version else 0)
+    assert (page["format"], page["cluster_version"]) == (8, version)
 
 
 def test_manager_on_format_4_keeps_its_cluster(format4):

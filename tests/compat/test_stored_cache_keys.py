@@ -28,7 +28,7 @@ values[1].other, values[1].pages = values[0], range(3)
 print(repr(digest_of_value(values)))
 """
 STORED_DIGEST = "a61a7d41e4b761008ff5d2f168923779"
-"""What releases 0.5 to 0.7 compute."""
+"""What releases 0.5 to 0.8 compute."""
 
 
 def test_digest_of_objects_with_attributes_is_the_stored_one():

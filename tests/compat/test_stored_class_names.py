@@ -14,6 +14,8 @@ from zkv.values.names import class_of, stored_name
 
 pytestmark = pytest.mark.every_commit
 
+BEFORE_THE_MOVES = "94eaf29e"
+"""Release 0.7, whose pickles name modules that no longer exist."""
 STORED_NAMES = {
     "zkv.client.events:Event",
     "zkv.client.recipes.queues.causes:JobError",
@@ -73,11 +75,10 @@ def run(source, program, *arguments):
     return subprocess.check_output(command, cwd=source, env=environment, text=True, timeout=60).split()
 
 
-@pytest.fixture(scope="module")
-def written_by_release():
-    if not is_available(LAST):
+def written_by(release):
+    if not is_available(release):
         pytest.skip("the release is not available")
-    return run(source_of(LAST), WRITE)
+    return run(source_of(release), WRITE)
 
 
 def is_stored_by_name(kind):
@@ -91,13 +92,14 @@ def test_public_classes_keep_their_stored_names():
     assert set(map(class_of, STORED_NAMES)) == storable
 
 
-def test_values_and_pickles_of_the_last_release_are_read(written_by_release):
-    value, _, pickled = written_by_release
+@pytest.mark.parametrize("release", [BEFORE_THE_MOVES, LAST])
+def test_values_pickles_and_keys_of_cached_functions_of_a_release_stay_valid(release):
+    value, cache_key, pickled = written_by(release)
     run(ROOT, READ, value, pickled)
+    assert run(ROOT, WRITE)[1] == cache_key
 
 
-def test_last_release_reads_todays_values_and_has_the_same_keys_of_cached_functions(written_by_release):
-    _, released_cache_key, released_pickle = written_by_release
-    value, cache_key, _ = run(ROOT, WRITE)
-    run(source_of(LAST), READ, value, released_pickle)
-    assert cache_key == released_cache_key
+@pytest.mark.skipif(not is_available(LAST), reason="the release is not available")
+def test_last_release_reads_todays_values_and_pickles():
+    value, _, pickled = run(ROOT, WRITE)
+    run(source_of(LAST), READ, value, pickled)

@@ -17,7 +17,7 @@ def records_in(run_dir):
     """Yield the records of all nodes from segments of format 3 (`zkv.runtime.wal.segments`)."""
     for segment in sorted(run_dir.glob("*/server*/*.wal")):
         data, offset = segment.read_bytes(), SEGMENT_HEADER_BYTES
-        while offset < len(data):
+        while offset + RECORD_HEADER.size <= len(data):  # a crash can leave zeros at the end
             length, _ = RECORD_HEADER.unpack_from(data, offset)
             offset += RECORD_HEADER.size + length
             body = data[offset - length : offset]

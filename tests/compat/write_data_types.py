@@ -106,7 +106,7 @@ def transfer(tx, source, target):
 def leave_transactions_open(cluster):
     """Leave one transaction prepared in both its shards, and another committed at its home but not finished.
 
-    Their clients stop forever before the next step. The caller must stop the cluster before the nodes take over.
+    Their clients stop forever before the next step. The caller must kill the cluster before the nodes take over.
     In a release whose home finishes the participants, the second transaction is complete.
     """
     from zkv.client.transactions import commit

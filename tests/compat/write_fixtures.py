@@ -8,25 +8,32 @@ to replace existing fixtures.
 """
 
 import argparse
+import json
 import os
 import shutil
+import signal
 import socket
+import sqlite3
 import subprocess
 import sys
 import tempfile
 import time
+import zlib
 from base64 import b64decode
-from contextlib import chdir
+from contextlib import chdir, closing
 from pathlib import Path
 
 import msgpack
 
 from tests.compat import (
     attribute_data,
+    chain_data,
     contents,
+    cutover_data,
     gateway_data,
     outage_data,
     schedule_data,
+    subclass_data,
     tenant_data,
     wal_contents,
     write_data_types,
@@ -49,6 +56,9 @@ from zkv import Client, LocalCluster
 from zkv.codecs import PickleCodec
 from zkv.launcher.remote.data_locations import DataLocations
 from zkv.launcher.spec import Remote
+
+NO_ZEROS = {"durability": "process"}
+"""Keeps the fixture of a killed cluster small, because a WAL that is synced ends with many zeros."""
 
 
 def store_values(kv):
@@ -102,7 +112,7 @@ def write_cluster(target, scratch):
     """Write a dump, an export and the run directory of a cluster that has replaced a node."""
     run_dir = scratch / "run"
     options = {"secure": True, "data_dir": run_dir / "data", "shards": contents.SHARDS, "tombstone_ms": 70_000}
-    options |= {"zones": ["a", "b", "c"], "weights": [1, 1, 2]}
+    options |= {"zones": ["a", "b", "c"], "weights": [1, 1, 2], **NO_ZEROS}
     with LocalCluster(3, 2, run_dir=run_dir, manager_restart=False, **options) as cluster:
         os.environ["ZKV_SECRET_FILE"] = str(run_dir / "data" / "secret")
         with cluster.client(codec=PickleCodec()) as kv:
@@ -128,13 +138,15 @@ def write_cluster(target, scratch):
         cli("admin", "dump", target / "dump.zkv", "--manager", cluster.manager)
         facts["manager"] = manager_view(cluster.manager)
         cli("client", "export", target / "export.jsonl", "--manager", cluster.manager)
+        pids = running_servers(run_dir)
         write_data_types.leave_transactions_open(cluster)
+        crash(pids)  # during a stop, the nodes would resolve the transactions
     cli("admin", "secret", "client", target / "client-secret")
     del os.environ["ZKV_SECRET_FILE"]
     copy_run_directory(run_dir, target)
     found = wal_contents.open_transactions(target / "run")
-    expected = wal_contents.OPEN_TRANSACTIONS[1:]  # the home finishes a committed intent itself
-    assert found == expected, f"the nodes have resolved a transaction, so try again: {found}"
+    expected = wal_contents.OPEN_TRANSACTIONS, wal_contents.OPEN_TRANSACTIONS[1:]  # the home may finish an intent
+    assert found in expected, f"the nodes have resolved a transaction, so try again: {found}"
     write_json(target / "facts.json", facts)
 
 
@@ -187,7 +199,7 @@ def write_outage(target, scratch):
     """Write a run directory with stale copies and missing nodes, and files with `outage_data`."""
     run_dir = scratch / "outage"
     target.mkdir()
-    with LocalCluster(3, 2, shards=4, run_dir=run_dir, data_dir=run_dir / "data") as cluster:
+    with LocalCluster(3, 2, shards=4, run_dir=run_dir, data_dir=run_dir / "data", **NO_ZEROS) as cluster:
         flags = "--manager", cluster.manager
 
         def await_status(holds):
@@ -222,7 +234,8 @@ def write_outage(target, scratch):
 def write_catch_up(target, scratch):
     """Write the WAL of server1, which has returned and was sent only what it had missed."""
     run_dir = scratch / "catch-up"
-    with LocalCluster(2, 2, shards=2, run_dir=run_dir, data_dir=run_dir / "data", manager_restart=False) as cluster:
+    places = {"run_dir": run_dir, "data_dir": run_dir / "data"}
+    with LocalCluster(2, 2, shards=2, manager_restart=False, **places, **NO_ZEROS) as cluster:
         with cluster.client(timeout_s=WAIT_S) as kv:
             kv.mput(dict.fromkeys(("kept", "changed", "deleted"), "old"))
             cluster.kill("server1")
@@ -280,6 +293,67 @@ def write_schedules(target, scratch):
     set_origin(target / "run/data/plan.json", "/srv/zkv/data", 1, "host1")
 
 
+def write_default(target, scratch):
+    """Write the run directory of `zkv start` without options after a crash, and its dump and export."""
+    run_dir = scratch / "default"
+    target.mkdir()
+    cli("launch", "start", "--run-dir", run_dir, "--port=0", "--detach")
+    try:
+        record = json.loads((run_dir / "cluster.json").read_bytes())
+        manager, secret = record["manager"]["endpoint"], run_dir / "data/secret"
+        flags = f"--manager={manager}", f"--secret={secret}"
+        with Client(manager, WAIT_S, secret=secret) as kv:
+            subclass_data.store(kv)
+        cutover_data.store(*flags)
+        with Client(manager, WAIT_S, secret=secret, namespace=contents.NAMESPACE) as shop:
+            shop.mput({"debit": 100, "credit": 100})
+            shop.transact(lambda tx: (tx.incr("debit", -10), tx.incr("credit", 10), tx.deque("log").append(10)))
+            facts = {"version": shop.put("last", "acknowledged").version}
+        cli("admin", "dump", target / "dump.zkv", *flags)
+        cli("client", "export", target / "export.jsonl", *flags)
+        facts["cluster"] = cli_json("admin", "status", *flags)[0]["cluster"]
+        crash([*running_servers(run_dir), record["supervisor"]["pid"]])  # a stop would remove the zeros of each WAL
+    finally:
+        cli("launch", "stop", "--run-dir", run_dir, status=None)
+    write_json(target / "facts.json", facts)
+    copy_run_directory(run_dir, target)
+    set_origin(target / "run/data/plan.json", "/srv/zkv/data", 1, "host1")
+
+
+def running_servers(run_dir):
+    """Return the pids of the manager and the nodes that are up."""
+    record = json.loads((run_dir / "cluster.json").read_bytes())
+    return [server["pid"] for server in (record["manager"], *record["nodes"]) if server["up"]]
+
+
+def crash(pids):
+    """Kill processes before any of them can react to the death of another."""
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for pid in pids:
+            os.kill(pid, number)
+
+
+def write_chain(target, scratch):
+    """Write a directory with the points of `chain_data`, and the undo files of a namespace and of all keys."""
+    target.mkdir()
+    with (
+        LocalCluster(1, run_dir=scratch / "chain") as cluster,
+        cluster.client(timeout_s=WAIT_S) as kv,
+        cluster.client(timeout_s=WAIT_S, namespace=contents.NAMESPACE) as shop,
+        chdir(target),
+    ):
+        flags = "--manager", cluster.manager
+        schedule = "--backup-dir=backups", "--name=host1:/srv/backups", "--backup-every=1m", "--once"
+        for step, expected in zip(chain_data.STEPS, chain_data.POINTS.values(), strict=True):
+            step(kv, shop)
+            assert [chain_data.state_of(kv), chain_data.state_of(shop)] == list(expected.values())
+            cli("admin", "backup", *schedule, *flags)
+        for scope in ([], ["--namespace", contents.NAMESPACE]):
+            chain_data.damage(kv, shop)
+            cli("admin", "restore", "backups", "--point=2", "--yes", *scope, *flags)
+    assert len(list(target.glob("backups/*.zkv-increment"))) == len(chain_data.STEPS) - 1
+
+
 def copy_run_directory(run_dir, target, data_name="data"):
     shutil.copytree(run_dir / data_name, target / "run" / data_name)
     for file in (run_dir / "lock", *run_dir.glob("last-start.json")):
@@ -311,6 +385,19 @@ def write_places(target):
     DataLocations(remote, "0a1b2c3d", {"server1": "host1", "server2": "host2"}, ["/srv/zkv/99887766"]).write(target)
 
 
+def hide_backup_directory(state_dir, target):
+    """Replace the path of `target` in the manager's compressed reports of backups with another of the same length."""
+    path = os.fsencode(target)
+    query = "SELECT name, body FROM pages WHERE name = 'cluster' OR name LIKE 'events/%'"
+    with closing(sqlite3.connect(state_dir / "manager.sqlite")) as db:
+        with db:
+            for name, body in db.execute(query).fetchall():
+                if path in (page := zlib.decompress(body)):
+                    hidden = page.replace(path, b"/srv/zkv".ljust(len(path), b"_"))
+                    db.execute("UPDATE pages SET body = ? WHERE name = ?", (zlib.compress(hidden), name))
+        db.execute("VACUUM")
+
+
 def check_anonymous(target, scratch):
     """Fail if a file names this machine or one of its directories."""
     host = socket.gethostname()  # it may be a common word, so only a whole string of JSON or MessagePack counts
@@ -323,6 +410,8 @@ def check_anonymous(target, scratch):
 def write_all(target):
     with tempfile.TemporaryDirectory() as scratch:
         write_cluster(target, Path(scratch))
+        write_default(target / "default", Path(scratch))
+        write_chain(target / "chain", Path(scratch))
         write_users(target / "users", Path(scratch))
         write_tenants(target / "tenants", Path(scratch))
         write_outage(target / "outage", Path(scratch))
@@ -333,6 +422,8 @@ def write_all(target):
     write_places(target)
     for name in ("places.json", "run/data/plan.json"):
         set_origin(target / name, "/srv/zkv/data", 1, "host1")
+    for name in ("tenants", "outage"):
+        hide_backup_directory(target / name / "run/data/manager", target)
     check_anonymous(target, scratch)
 
 
