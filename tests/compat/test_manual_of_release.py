@@ -26,21 +26,7 @@ pytestmark = pytest.mark.process
 
 EXAMPLE_PAGES = "*.md", ":!docs/reference/api.md", ":!docs/reference/integrations.md"
 """The generated pages have signatures, and examples that run as docstrings."""
-CORRECTIONS = [
-    # `zkv admin set` printed this setting, which has been removed.
-    ("docs/operating/running.md", "--eviction lru --oldest-client 0.2", "--eviction lru"),
-    # Servers that have data need a secret. The changelog has this step.
-    ("docs/operating/resharding.md", "unset ZKV_SECRET_FILE &&", "export ZKV_SECRET_FILE=~/.local/share/zkv/secret &&"),
-    # A cached function that no file defines needs a name. The changelog has this step.
-    ("zkv/client/sync_client.py", "@kv.cached(ttl_s=60)", '@kv.cached(ttl_s=60, name="square")'),
-    # A new cluster has three nodes, and a small one has one shard. The changelog has both steps.
-    ("docs/tutorial.md", "$ zkv scratch\n", "$ zkv scratch --nodes 5\n"),
-    ("docs/operating/troubleshooting.md", "$ zkv scratch --nodes 2\n", "$ zkv scratch --nodes 2 --shards 1024\n"),
-    # A replica is no longer called a backup. The changelog has this step.
-    ("docs/operating/running.md", "primaries  backups", "primaries  secondaries"),
-    # A load no longer claims that jobs were completed if the cluster has no such queue.
-    ("docs/operating/backup.md", "jobs completed since the dump were queued again", "its jobs were queued, even if …"),
-]
+CORRECTIONS = []
 """The file, old text and new text of each intended difference, with its reason.
 
 A program that breaks is one only if the changelog gives the step that the correction takes.
@@ -99,9 +85,8 @@ def is_todays_example(name):
     return text_of(file) == (ROOT / file).read_text(encoding="utf-8")
 
 
-# Today these are in tests/docs/manual.py.
-SAYS = constant("tests/docs/test_examples.py", "SAYS")
-SETTINGS = constant("tests/docs/test_documentation.py", "SETTINGS")
+SAYS = constant("tests/docs/manual.py", "SAYS")
+SETTINGS = constant("tests/docs/manual.py", "SETTINGS")
 BLOCKS = blocks_by_page()
 PAGES = [page for page, blocks in BLOCKS.items() if code_in(blocks) and not is_todays_page(page)]
 RECIPES = [(page, block.line) for page, blocks in BLOCKS.items() for block in blocks if is_recipe(block)]

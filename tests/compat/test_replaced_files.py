@@ -60,7 +60,7 @@ def test_launcher_of_the_last_release_restarts_todays_processes_with_its_flags(t
     site, run_dir = extract(LAST, tmp_path_factory.mktemp("site")), tmp_path_factory.mktemp("run")
     place = f"--run-dir={run_dir}"
     start = "launch", "start", "--detach", "--port=0", place
-    options = "--nodes=2", "--replicas=2", "--shards=2", "--oldest-client=0.1", *as_flags(STEADY)
+    options = "--nodes=2", "--replicas=2", "--shards=2", *as_flags(STEADY)
     subprocess.run(command(*start, *options), env=environment(PYTHONPATH=str(site)), check=True)
     try:
         shutil.rmtree(site / "zkv")

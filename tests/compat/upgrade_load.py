@@ -15,7 +15,7 @@ manager, prefix = sys.argv[1:]
 
 
 def record_round(tx, number):
-    """Write two keys and two collections, which are in several shards."""
+    """Write two keys and two collections, which may be in several shards."""
     assert tx.get(f"{prefix}:debit", 0) == -number
     tx.put(f"{prefix}:debit", -number - 1)
     tx.incr(f"{prefix}:credit")
@@ -82,9 +82,7 @@ def use_flush(kv, number):
     assert kv.flush(f"{prefix}:temporary:") == 20
 
 
-USES = (use_queue, use_stream, use_collections, use_watch, use_lock_and_cache, use_scan)
-if prefix == "new":  # upgraded nodes refuse the flushes of the last release
-    USES += (use_flush,)
+USES = (use_queue, use_stream, use_collections, use_watch, use_lock_and_cache, use_scan, use_flush)
 
 
 def run_round(kv, number):
@@ -113,8 +111,4 @@ with zkv.Client(manager) as kv:
         if report["rounds"] == 2 * len(USES):
             sys.stdout.write("started\n")
             sys.stdout.flush()
-    try:
-        report["flushed"] = kv.flush(f"{prefix}:watched")
-    except zkv.UsageError as error:
-        report["flushed"] = str(error)
 json.dump(report, sys.stdout)
