@@ -53,11 +53,12 @@ def test_in_sync_replicas_are_preferred_to_stale_copies(run_dir):
 
 
 @pytest.mark.parametrize(("version", "has_manager_state"), last_is_essential(VERSIONS, [True, False]))
-def test_stale_copies_are_adopted_with_exact_contents(run_dir, has_manager_state):
+def test_stale_copies_are_adopted_with_exact_contents(version, run_dir, has_manager_state):
     for name in ["server2", "server3"] + ["manager"] * (not has_manager_state):
         shutil.rmtree(run_dir / "data" / name)
     manager = start(run_dir, status=3)
-    if not has_manager_state:
+    knows_that_it_is_a_copy = version not in RELEASES[:8]  # since 0.8, the state records the inode of its file
+    if knows_that_it_is_a_copy or not has_manager_state:
         for node in status_of(manager)["unheard"]:
             succeed("admin", "declare-dead", node["name"], "--yes", "--manager", manager)
         eventually(lambda: status_of(manager)["lost_shards"], "the shards are lost")

@@ -73,8 +73,10 @@ class Installation:
             if name != "manager":
                 self.stop_node(name)
             self.launch("restart", name)
-            for node in NODES:
-                eventually(lambda node=node: self.run("admin", "ready", node).returncode == 0, f"{node} is ready")
+            eventually(self._are_nodes_ready, f"all nodes are ready after the restart of {name}")
+
+    def _are_nodes_ready(self):
+        return all(run("admin", "ready", node, ZKV_RUN_DIR=str(self.run_dir)).returncode == 0 for node in NODES)
 
     def await_versions(self, cluster, manager, nodes):
         """Wait until the status shows this cluster version, and these releases of the manager and of each node."""
