@@ -223,14 +223,20 @@ def test_release_before_the_last_refuses_todays_data_and_leaves_it_intact(instal
 
 
 @pytest.mark.slow
-def test_client_before_the_last_release_is_refused_with_the_step_to_take(installation):
-    installation.install(releases.ROOT)
-    installation.launch("start", "--port=0", "--detach", "--nodes=1", "--insecure")
+def test_upgrade_under_a_launcher_before_the_last_release_is_refused_before_any_restart(installation):
     installation.install(releases.source_of(releases.RELEASES[-2]))
-    refusal = installation.run("client", "put", "color", "green")
-    assert refusal.returncode != 0
-    assert "upgrade zkv in the client's environment" in refusal.stderr
+    installation.launch("start", "--port=0", "--detach", "--nodes=1")
+    installation.install(releases.source_of(releases.LAST))
+    installation.launch("upgrade")
+    assert installation.run("client", "put", "color", "green").returncode == 0
+    processes = installation.run("launch", "status", "--json").stdout
 
     installation.install(releases.ROOT)
-    with Client(installation.manager(), timeout_s=WAIT_S) as kv:
-        assert kv.count() == 0
+    refusal = installation.run("launch", "upgrade")
+    assert refusal.returncode != 0
+    assert "`zkv stop` and `zkv start`" in refusal.stderr
+    assert installation.run("launch", "status", "--json").stdout == processes
+
+    installation.launch("stop")
+    installation.launch("start", "--port=0", "--detach")
+    assert installation.run("client", "get", "color", "--raw").stdout == "green"

@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol
 
+from zkv import __version__
 from zkv.launcher.control.channel import ControlServer
 from zkv.launcher.files.dir_lock import DirectoryLock
 from zkv.launcher.files.disk_writer import Content, FileWriter
@@ -90,6 +91,7 @@ class ClusterFiles:
             return
         record = {
             "format": FORMAT,
+            "release": __version__,
             "supervisor": {"pid": os.getpid(), "start_time": start_time_of(os.getpid())},
             "phase": self._cluster.phase,
             "replicas": self._spec.replicas,

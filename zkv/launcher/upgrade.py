@@ -19,6 +19,7 @@ from zkv.errors import LaunchError, ManagerUnreachable, Unsupported
 from zkv.launcher.control.channel import call
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.spec import BACKUP, MANAGER
+from zkv.migrations.run_directories import launcher_release
 from zkv.runtime.client.admin_link import AdminLink, AdminRefused
 from zkv.runtime.client.admin_waits import POLL_S, poll_until_settled
 from zkv.runtime.clock import now_ms
@@ -54,9 +55,10 @@ class RollingUpgrade:
         """Restart every process that runs another version, or all with `force`. Return the cluster's final status.
 
         Raises LaunchError as soon as the cluster fails to become healthy, without restarting the remaining processes.
-        Raises Unsupported, before it restarts any, if the cluster's release is too old.
+        Raises Unsupported, before it restarts any, if the release of the cluster or its launcher is too old.
         """
         _check_releases(self._link.status())
+        self._check_launcher()
         self._resume()
         self._await_health()
         status = self._await_versions()
@@ -77,6 +79,15 @@ class RollingUpgrade:
         if not _is_current(status) and not status["held_back_by"]:
             raise LaunchError("all nodes are upgraded, but the manager has not raised the cluster version yet")
         return status
+
+    def _check_launcher(self) -> None:
+        """Raise Unsupported if the launcher would stop a process and then fail to start it with this release."""
+        self._launcher_status()  # raises if no launcher is running
+        if cluster_version.of_release(launcher_release(self._run_dir.read())) < cluster_version.PREVIOUS:
+            raise Unsupported(
+                f"the launcher in {self._run_dir} is too old to start zkv {__version__}, so nothing was restarted: "
+                "upgrade with `zkv stop` and `zkv start`"
+            )
 
     def _resume(self) -> None:
         """Start the node that an interrupted run has stopped or begun to drain."""

@@ -1,4 +1,4 @@
-"""Read the files that releases before 0.7 have left in a run directory.
+"""Read the files that earlier releases have left in a run directory.
 
 `last-start.json` and `cluster.json` are converted as they are read, because every successful start replaces them.
 """
@@ -19,6 +19,13 @@ def current_last_start(stored: dict[str, Any]) -> dict[str, Any]:
     if not stored.get("data_dir") and not stored.get("in_memory"):
         return stored | {"used_default": True}
     return stored
+
+
+def launcher_release(cluster: Mapping[str, Any]) -> str | None:
+    """Return the release of the launcher that has written a `cluster.json`, or None if it is older than 0.8."""
+    if "release" in cluster:
+        return str(cluster["release"])
+    return "0.8" if "unkept_flags" in cluster else None
 
 
 def is_copied_without_origin(cluster: Mapping[str, Any], run_dir: str | os.PathLike[str]) -> bool:
