@@ -223,7 +223,7 @@ def test_release_before_the_last_refuses_todays_data_and_leaves_it_intact(instal
 
 
 @pytest.mark.slow
-def test_upgrade_under_a_launcher_before_the_last_release_is_refused_before_any_restart(installation):
+def test_launcher_before_the_last_release_is_not_asked_to_start_a_process(installation):
     installation.install(releases.source_of(releases.RELEASES[-2]))
     installation.launch("start", "--port=0", "--detach", "--nodes=1")
     installation.install(releases.source_of(releases.LAST))
@@ -232,9 +232,10 @@ def test_upgrade_under_a_launcher_before_the_last_release_is_refused_before_any_
     processes = installation.run("launch", "status", "--json").stdout
 
     installation.install(releases.ROOT)
-    refusal = installation.run("launch", "upgrade")
-    assert refusal.returncode != 0
-    assert "`zkv stop` and `zkv start`" in refusal.stderr
+    for words in (["upgrade"], ["add"], ["restart", "manager"]):
+        refusal = installation.run("launch", *words)
+        assert refusal.returncode != 0
+        assert "`zkv stop` and `zkv start`" in refusal.stderr
     assert installation.run("launch", "status", "--json").stdout == processes
 
     installation.launch("stop")

@@ -16,10 +16,9 @@ from zkv.core import cluster_version
 from zkv.core.manager.admin.health import health_apart_from_memory, shown_health
 from zkv.core.shardmap import UP
 from zkv.errors import LaunchError, ManagerUnreachable, Unsupported
-from zkv.launcher.control.channel import call
+from zkv.launcher.control.channel import call, check_launcher_release
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.spec import BACKUP, MANAGER
-from zkv.migrations.run_directories import launcher_release
 from zkv.runtime.client.admin_link import AdminLink, AdminRefused
 from zkv.runtime.client.admin_waits import POLL_S, poll_until_settled
 from zkv.runtime.clock import now_ms
@@ -58,7 +57,7 @@ class RollingUpgrade:
         Raises Unsupported, before it restarts any, if the release of the cluster or its launcher is too old.
         """
         _check_releases(self._link.status())
-        self._check_launcher()
+        check_launcher_release(self._run_dir)
         self._resume()
         self._await_health()
         status = self._await_versions()
@@ -79,15 +78,6 @@ class RollingUpgrade:
         if not _is_current(status) and not status["held_back_by"]:
             raise LaunchError("all nodes are upgraded, but the manager has not raised the cluster version yet")
         return status
-
-    def _check_launcher(self) -> None:
-        """Raise Unsupported if the launcher would stop a process and then fail to start it with this release."""
-        self._launcher_status()  # raises if no launcher is running
-        if cluster_version.of_release(launcher_release(self._run_dir.read())) < cluster_version.PREVIOUS:
-            raise Unsupported(
-                f"the launcher in {self._run_dir} is too old to start zkv {__version__}, so nothing was restarted: "
-                "upgrade with `zkv stop` and `zkv start`"
-            )
 
     def _resume(self) -> None:
         """Start the node that an interrupted run has stopped or begun to drain."""

@@ -16,19 +16,23 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from zkv.errors import START_COMMAND, LaunchError, NoAnswer, NotRunning
+from zkv import __version__
+from zkv.core import cluster_version
+from zkv.errors import START_COMMAND, LaunchError, NoAnswer, NotRunning, Unsupported
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
+from zkv.migrations.run_directories import launcher_release
 from zkv.runtime.client.discovery import address_of, default_run_dir
 
 if TYPE_CHECKING:  # short commands import this module, and asyncio is slow to import
     from asyncio import StreamReader, StreamWriter, Task
 
-__all__ = ["ControlReply", "ControlServer", "call"]
+__all__ = ["ControlReply", "ControlServer", "call", "check_launcher_release"]
 
 _REQUEST_LIMIT_BYTES = 65536
 _SEND_TIMEOUT_S = 2.0
-_BACKLOG = 128
+_BACKLOG = socket.SOMAXCONN
+_STARTING_REQUESTS = ("add", "restart", "restart-backups")
 
 
 class ControlReply:
@@ -120,19 +124,32 @@ class ControlServer:
             reply.error(f"the launcher failed to handle this request and is still running: {what}")
 
 
+def check_launcher_release(run_dir: RunDir) -> None:
+    """Raise Unsupported if the launcher of `run_dir` is too old to start the processes of this release."""
+    cluster = run_dir.read()
+    if cluster and cluster_version.of_release(launcher_release(cluster)) < cluster_version.PREVIOUS:
+        raise Unsupported(
+            f"the launcher in {run_dir} is too old to start zkv {__version__}, so nothing was changed: "
+            "upgrade with `zkv stop` and `zkv start`"
+        )
+
+
 def call(
     run_dir: RunDir, request: dict[str, Any], *, timeout_s: float = 15.0, until_gone: bool = False
 ) -> dict[str, Any]:
     """Send a request to the launcher of `run_dir` and return its reply.
 
     With `until_gone`, return only when the launcher is exiting. Raises NotRunning if there is no launcher, and
-    LaunchError if it replies with an error or does not reply within `timeout_s` seconds.
+    LaunchError if it replies with an error or does not reply within `timeout_s` seconds. A request that starts a
+    process also raises like `check_launcher_release`.
     """
     if run_dir.is_copy:  # a copy made with hard links even shares the socket of its original
         raise NotRunning(
             f"no cluster is running in {run_dir}, which is a copy of another run directory: "
             "start one from it with `zkv start --restore`"
         )
+    if request.get("do") in _STARTING_REQUESTS:
+        check_launcher_release(run_dir)
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         connection.settimeout(timeout_s)
         try:
