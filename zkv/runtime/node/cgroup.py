@@ -1,7 +1,8 @@
 """Read the memory limits of the Linux control groups (v1 and v2) that contain this process.
 
-A limit applies to a cgroup and to all cgroups below it, so every visible ancestor counts. A file that is missing, as on
-other systems, or that cannot be parsed is treated as no limit.
+A limit applies to a cgroup and to all cgroups below it, so every visible ancestor counts. Version 1 also shows the
+lowest limit of the invisible ones. A file that is missing, as on other systems, or that cannot be parsed is treated as
+no limit.
 """
 
 from __future__ import annotations
@@ -17,14 +18,19 @@ _UNLIMITED_BYTES: Final = 2**60
 
 
 class _Files(NamedTuple):
-    limit: str
+    limits: tuple[str, ...]
+    """The files with a limit. Above `memory.high`, the kernel does not kill a process, but all but stops it."""
     usage: str
     cache: tuple[str, ...]
     """The lines of memory.stat that count the caches, which the kernel reclaims before it kills a process."""
 
 
-_V1: Final = _Files("memory.limit_in_bytes", "memory.usage_in_bytes", ("total_inactive_file", "total_active_file"))
-_V2: Final = _Files("memory.max", "memory.current", ("inactive_file", "active_file", "slab_reclaimable"))
+_V1: Final = _Files(("memory.limit_in_bytes",), "memory.usage_in_bytes", ("total_inactive_file", "total_active_file"))
+_V2: Final = _Files(
+    ("memory.max", "memory.high"), "memory.current", ("inactive_file", "active_file", "slab_reclaimable")
+)
+_V1_INHERITED_LIMIT: Final = "hierarchical_memory_limit"
+"""The line of memory.stat with the lowest limit of a cgroup and its ancestors."""
 _V1_KERNEL_USAGE: Final = "memory.kmem.usage_in_bytes"
 """This is mostly the cache of directory entries, which cgroup v1 does not show separately."""
 
@@ -54,14 +60,22 @@ class Cgroup:
 
     def _limited(self) -> Iterator[tuple[int, Path, _Files]]:
         for directory, files in self._levels:
-            limit = _number(_read(directory / files.limit))
-            if limit is not None and limit < _UNLIMITED_BYTES:
-                yield limit, directory, files
+            limits = [_number(_read(directory / name)) for name in files.limits]
+            if files is _V1:
+                limits.append(_statistics(directory).get(_V1_INHERITED_LIMIT))
+            lowest = min((limit for limit in limits if limit is not None), default=_UNLIMITED_BYTES)
+            if lowest < _UNLIMITED_BYTES:
+                yield lowest, directory, files
+
+
+def _statistics(directory: Path) -> dict[str, int | None]:
+    lines = (line.partition(" ") for line in _read(directory / "memory.stat").splitlines())
+    return {name: _number(value) for name, _, value in lines}
 
 
 def _used_bytes(directory: Path, files: _Files) -> int:
-    lines = (line.partition(" ") for line in _read(directory / "memory.stat").splitlines())
-    cache = sum(_number(value) or 0 for name, _, value in lines if name in files.cache)
+    statistics = _statistics(directory)
+    cache = sum(statistics.get(name) or 0 for name in files.cache)
     if files is _V1:
         cache += _number(_read(directory / _V1_KERNEL_USAGE)) or 0
     return max(0, (_number(_read(directory / files.usage)) or 0) - cache)

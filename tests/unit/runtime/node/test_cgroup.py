@@ -50,6 +50,22 @@ def test_cgroup_v1_mounted_from_container_root_finds_limit(tmp_path):
     assert (cgroup.limit_bytes(), cgroup.free_bytes()) == (1000, 600)
 
 
+def test_cgroup_v1_inherits_the_limit_of_an_ancestor_that_the_container_cannot_see(tmp_path):
+    files = {
+        "memory.limit_in_bytes": 9223372036854771712,
+        "memory.usage_in_bytes": 700,
+        "memory.stat": "hierarchical_memory_limit 1000\ntotal_inactive_file 200",
+    }
+    cgroup = cgroup_of(tmp_path, "4:memory:/ecs/task/abc", V1, files, root="/ecs/task/abc")
+    assert (cgroup.limit_bytes(), cgroup.free_bytes()) == (1000, 500)
+
+
+@pytest.mark.parametrize(("highest", "high", "expected"), [("max", 400, 400), (500, 400, 400), (300, 400, 300)])
+def test_cgroup_v2_counts_the_limit_at_which_the_kernel_throttles(tmp_path, highest, high, expected):
+    cgroup = cgroup_of(tmp_path, "0::/", V2, {"memory.max": highest, "memory.high": high, "memory.current": 100})
+    assert (cgroup.limit_bytes(), cgroup.free_bytes()) == (expected, expected - 100)
+
+
 @pytest.mark.parametrize(
     ("membership", "kind", "files"),
     [
