@@ -146,7 +146,7 @@ def test_page_of_a_namespace_has_only_its_keys_and_queues_and_no_button_that_rev
 def test_metrics_of_groups_have_a_bounded_number_of_distinct_labels():
     groups = {GroupId("", "orders", f"g{n}"): GroupSummary(ready=n, lag=n) for n in range(1, LABELLED_GROUPS + 2)}
     groups |= {GroupId("", stream, "\udcff"): GroupSummary(lag=1, trimmed=999) for stream in (("a",), "('a',)")}
-    text = generate_latest(QueueMetrics(QueuesView(groups=groups))).decode()
+    text = generate_latest(QueueMetrics(QueuesView(groups=groups), with_keys=True)).decode()
     lags = samples(text, "zkv_group_lag_entries", ("stream", "group"))
     assert len(lags) == text.count("\nzkv_group_lag_entries") == LABELLED_GROUPS
     assert (lags["", ""], lags["orders", "g4"], lags["('a',)", "\\xff"]) == (1 + 2 + 3, 4, 2)
@@ -155,7 +155,7 @@ def test_metrics_of_groups_have_a_bounded_number_of_distinct_labels():
 def test_metrics_have_a_bounded_number_of_labels():
     queues = {QueueId("", f'q"\n{n}'): QueueSummary(n, 0, 0, 1, 1000 * n) for n in range(1, LABELLED_QUEUES + 4)}
     queues[QueueId("shop", "ageless")] = QueueSummary(ready=999)
-    text = generate_latest(QueueMetrics(QueuesView(queues, problem=""))).decode()
+    text = generate_latest(QueueMetrics(QueuesView(queues, problem=""), with_keys=True)).decode()
     backlog, ages = (samples(text, f"zkv_queue_{name}") for name in ("backlog_jobs", "oldest_ready_seconds"))
     assert (len(backlog), backlog["", ""], backlog["", 'q"\\n5']) == (LABELLED_QUEUES + 1, 1 + 2 + 3 + 4, 5)
     assert (ages["", ""], backlog.keys() - ages.keys()) == (4, {("shop", "ageless")})

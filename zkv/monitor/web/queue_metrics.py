@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from prometheus_client.core import GaugeMetricFamily, Metric
@@ -35,18 +35,21 @@ _GROUP_COUNTS: Final = (
     ("dead_letters", "dead", "Entries that have used all their attempts in the group."),
     ("trimmed_entries", "trimmed", "Entries that were removed from the stream before the group had handled them."),
 )
-
-
-def _labels(names: Iterable[Key]) -> tuple[str, ...]:
-    """Return names as printable text. Different names may get the same labels, and then share one series."""
-    return tuple(one_line(key_label(name)) for name in names)
+HIDDEN: Final = "(hidden)"
+"""The label in place of the name of a queue, a stream or a group, for a caller that may not see keys."""
 
 
 class QueueMetrics(Collector):
     """A Prometheus collector for one `QueuesView`."""
 
-    def __init__(self, view: QueuesView) -> None:
+    def __init__(self, view: QueuesView, *, with_keys: bool) -> None:
         self._view = view
+        self._with_keys = with_keys
+
+    def _labels(self, namespace: str, *names: Key) -> tuple[str, ...]:
+        """Return names as printable text. Different names may get the same labels, and then share one series."""
+        shown = names if self._with_keys else [HIDDEN] * len(names)
+        return tuple(one_line(key_label(name)) for name in (namespace, *shown))
 
     def collect(self) -> Iterator[Metric]:
         view = self._view
@@ -55,7 +58,7 @@ class QueueMetrics(Collector):
         yield GaugeMetricFamily("zkv_queues", "Queues that have jobs.", sum(row.jobs > 0 for _, row in by_size))
         labelled: dict[tuple[str, ...], QueueSummary] = {OTHERS: QueueSummary()}
         for rank, (queue, row) in enumerate(by_size):
-            labels = _labels(queue) if rank < LABELLED_QUEUES else OTHERS
+            labels = self._labels(*queue) if rank < LABELLED_QUEUES else OTHERS
             labelled[labels] = row.plus(labelled.get(labels, QueueSummary()))
         for name, state, text in _COUNTS:
             family = GaugeMetricFamily(f"zkv_queue_{name}", text, labels=["namespace", "queue"])
@@ -75,7 +78,7 @@ class QueueMetrics(Collector):
         yield GaugeMetricFamily("zkv_groups", "Consumer groups of streams.", len(by_size))
         labelled: dict[tuple[str, ...], GroupSummary] = {OTHER_GROUPS: GroupSummary()}
         for rank, (group, row) in enumerate(by_size):
-            labels = _labels(group) if rank < LABELLED_GROUPS else OTHER_GROUPS
+            labels = self._labels(*group) if rank < LABELLED_GROUPS else OTHER_GROUPS
             labelled[labels] = row.plus(labelled.get(labels, GroupSummary()))
         for name, field, text in _GROUP_COUNTS:
             family = GaugeMetricFamily(f"zkv_group_{name}", text, labels=["namespace", "stream", "group"])

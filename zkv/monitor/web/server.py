@@ -50,7 +50,7 @@ def serve(
     async def metrics(request: Request) -> Response:
         with_keys = access.may_name_keys(request)
         cluster = Metrics(observer.view, with_keys=with_keys, lacks_standby=standbys.lacks_standby)
-        text = generate_latest(cluster) + generate_latest(QueueMetrics(queues.view))
+        text = generate_latest(cluster) + generate_latest(QueueMetrics(queues.view, with_keys=with_keys))
         return Response(text, media_type="text/plain; version=0.0.4")
 
     @ui.page("/")
