@@ -157,6 +157,7 @@ def provide_secret(given: dict[str, Any], run_dir: str, data_dir: str) -> str:
     Unless the user names a file, it lies beside the run directory. It gets the text in ZKV_SECRET, because the servers
     read only files, or else a new secret at the first start.
     """
+    from zkv.launcher.files.datadir import refuse_lost_secret
     from zkv.runtime.transport.secret import EnvironmentSecret, Secret, read_secrets, write_secrets
 
     path = f"{run_dir}.secret"
@@ -171,6 +172,8 @@ def provide_secret(given: dict[str, Any], run_dir: str, data_dir: str) -> str:
     if os.path.exists(generated_by_launcher) and not os.path.exists(path):
         return generated_by_launcher
     if not os.path.exists(path):
+        if not given["fresh"]:
+            refuse_lost_secret(Path(data_dir), path)
         write_secrets(path, [Secret.new()], replace=False)
     return path
 

@@ -39,7 +39,7 @@ from zkv.launcher.control.channel import ControlReply, ControlServer
 from zkv.launcher.control.handlers import SIGNALS, handle
 from zkv.launcher.control.manager_link import ManagerRequests
 from zkv.launcher.files.data_check import recovery_advice
-from zkv.launcher.files.datadir import SECURE_MARKER
+from zkv.launcher.files.datadir import refuse_lost_secret
 from zkv.launcher.files.disk_writer import Content, full_disk
 from zkv.launcher.files.logfile import last_line, logger, logging_to
 from zkv.launcher.files.rundir import RunDir
@@ -308,18 +308,12 @@ class Supervisor(ABC):
 
         try:
             if not self.spec.secret and not os.path.exists(self.spec.secret_file):
+                if self.is_resuming and self.spec.data_dir is not None:
+                    refuse_lost_secret(Path(self.spec.data_dir), self.spec.secret_file)
                 write_secrets(self.spec.secret_file, [Secret.new()], replace=False)
-                if self.is_resuming and self._had_secret():
-                    self._warnings["secret"] = (
-                        "a new one was generated: give clients new files, or use the old --secret"
-                    )
             read_secrets(self.spec.secret_file, of_member=True)
         except SettingError as error:
             raise LaunchError(str(error), exit_status=2) from None
-
-    def _had_secret(self) -> bool:
-        """Return whether the last cluster on this data had a secret, which its clients may still use."""
-        return self.spec.data_dir is not None and Path(self.spec.data_dir, SECURE_MARKER).exists()
 
     def on_child_ready(self, child: Process) -> None:
         """Handle a node or manager that has started listening."""

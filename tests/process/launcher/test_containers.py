@@ -13,7 +13,7 @@ import pytest
 from tests.process.support import WAIT_S, environment, succeed
 from zkv.cli.commands.start import start
 from zkv.launcher import layout
-from zkv.launcher.files.datadir import SPEC_FILE
+from zkv.launcher.files.datadir import SECURE_MARKER, SPEC_FILE
 from zkv.launcher.spec import ClusterSpec
 from zkv.runtime.transport.secret import CLIENT, SecretText, read_secrets
 
@@ -141,6 +141,18 @@ def test_empty_volume_beside_the_secret_of_an_earlier_cluster_is_refused(options
             options()
     (tmp_path / "client" / "secret").unlink()
     assert options()["secret"]
+
+
+def test_missing_secret_of_existing_data_is_not_replaced(options, tmp_path, capsys):
+    secret = Path(options()["secret"])
+    (tmp_path / "run" / "data").mkdir()
+    (tmp_path / "run" / "data" / SECURE_MARKER).touch()
+    secret.unlink()
+    with pytest.raises(SystemExit, match="2"):
+        options()
+    assert f"zkv admin secret new {secret}" in capsys.readouterr().err
+    assert not secret.exists()
+    assert options("--fresh")["secret"] == str(secret)
 
 
 def test_run_directory_that_other_commands_would_not_know_is_refused(options, tmp_path, capsys):

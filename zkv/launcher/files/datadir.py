@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import shutil
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
@@ -36,6 +37,7 @@ from zkv.migrations.launchers import current_options
 from zkv.migrations.plans import convert_plan, current_plan, without_stray_nodes
 from zkv.runtime.files.format_version import check_version
 from zkv.runtime.files.origin import is_copied, origin_of
+from zkv.runtime.files.ownership import advice_on_access, check_owner
 from zkv.runtime.files.reserve import release_kept_space
 from zkv.runtime.wal.node_directory import adopt_copy, has_segments, is_copy
 from zkv.text.render import counted
@@ -121,6 +123,16 @@ def previous_cluster(data_dir: str) -> dict[str, Any] | None:
         known = rebuild_spec_fields(directory, nodes)
         previous = known | {"secure": known.get("secure", secure) or was_secure or (directory / SECURE_MARKER).exists()}
     return previous | {"members": {name: found[name] for name in sorted(found, key=natural_order)}, "nodes": len(found)}
+
+
+def refuse_lost_secret(data_dir: Path, secret_file: str) -> None:
+    """Raise SettingError if the cluster of this data had a secret. Call this before `secret_file` is generated."""
+    if (data_dir / SECURE_MARKER).exists():
+        raise SettingError(
+            f"the cluster in {data_dir} had a secret, but {secret_file} is missing: put that file back, or name it "
+            f"with --secret. If it is lost, run `zkv admin secret new {shlex.quote(secret_file)}`, and give every "
+            "application a new secret"
+        )
 
 
 def shards_of(previous: Mapping[str, Any]) -> int:
@@ -241,6 +253,7 @@ def open_data_dir(
     data_dir = Path(spec.data_dir)
     with closing(lock or DirectoryLock(data_dir)) as held:
         try:
+            check_owner(data_dir / SPEC_FILE)
             held.take()
             _check_not_foreign(data_dir)
             stored = _read_spec_file(data_dir)
@@ -271,7 +284,8 @@ def open_data_dir(
             ) from None
         except OSError as error:
             raise LaunchError(
-                f"the data directory {data_dir} cannot be used ({error.strerror}): choose another with --data-dir",
+                f"the data directory {data_dir} cannot be used ({error.strerror}): choose another with --data-dir"
+                f"{advice_on_access(error, data_dir)}",
                 exit_status=2,
             ) from None
         except (SettingError, UsageError) as error:

@@ -39,6 +39,7 @@ from zkv.runtime.clock import now_ms
 from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, write_atomically
 from zkv.runtime.files.format_version import check_version
 from zkv.runtime.files.origin import is_copied_cluster
+from zkv.runtime.files.ownership import advice_on_access, check_owner
 from zkv.runtime.files.places import VOLUME_ENTRIES
 from zkv.runtime.logs.options import LogOptions
 from zkv.runtime.system import signal_process, start_time_of
@@ -106,6 +107,7 @@ class RunDir:
                 raise LaunchError(
                     f"{self} is not empty and is not a zkv run directory: choose another with --run-dir", exit_status=2
                 )
+            check_owner(self.last_start_file)
             self.lock.take()
             make_private(self.path, RUN_ENTRIES)
         except BlockingIOError:
@@ -120,6 +122,8 @@ class RunDir:
                 ),
                 exit_status=2,
             ) from None
+        except SettingError as error:
+            raise LaunchError(str(error), exit_status=2) from None
         except OSError as error:
             raise LaunchError(self.describe_failure(error), exit_status=2) from None
         try:
@@ -150,7 +154,8 @@ class RunDir:
 
     def describe_failure(self, error: OSError) -> str:
         """Return the message for an error that makes the directory unusable."""
-        return f"cannot use {self} as the run directory ({error.strerror}): choose another with --run-dir"
+        advice = advice_on_access(error, self.path)
+        return f"cannot use {self} as the run directory ({error.strerror}): choose another with --run-dir{advice}"
 
     def _is_usable(self) -> bool:
         """Return whether the directory is empty or a run directory. A backup of one may lack the lock file."""

@@ -15,6 +15,7 @@ from zkv.migrations.node_directories import convert_node_directory, stored_forma
 from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, sync_path, write_atomically
 from zkv.runtime.files.directories import make_directory
 from zkv.runtime.files.disk_watchdog import DiskWatchdog
+from zkv.runtime.files.ownership import check_owner
 from zkv.runtime.files.places import DEFAULT_SECRET_MARKER, VOLUME_ENTRIES
 from zkv.runtime.wal import node_options
 from zkv.runtime.wal import segments as layout
@@ -45,6 +46,7 @@ class WalDirectory:
         make_directory(path)
         if stored_format(path) is None:
             _check_not_foreign(path)
+        check_owner(path / "format")
         lock.take()
         convert_node_directory(path)
         if stored_format(path) is None:

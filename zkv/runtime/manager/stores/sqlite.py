@@ -23,6 +23,7 @@ from zkv.errors import SettingError, UsageError
 from zkv.migrations import manager_format4
 from zkv.runtime.files.directories import make_directory
 from zkv.runtime.files.lock import LocksUnsupported, check_record_locks
+from zkv.runtime.files.ownership import check_owner
 from zkv.runtime.files.reserve import KEPT_FILES, UNIT_BYTES, Reserve, is_short_of_space, release_kept_space
 from zkv.runtime.manager.stores.interface import StoreUnavailable
 
@@ -59,6 +60,7 @@ class Sqlite:
         try:
             if directory is not None:
                 make_directory(Path(directory))
+                check_owner(Path(self._path))
                 release_kept_space(Path(directory))
             self._db = sqlite3.connect(self._path, isolation_level=None, timeout=0.0, check_same_thread=False)
         except (OSError, sqlite3.Error) as error:
