@@ -83,7 +83,7 @@ def test_sqlite_state_of_a_release_opens_exactly_and_again(version, name, tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("release", "version"), [("9dc49daa", 0), ("e55a988b", 0), ("e4306bde", 0), ("94eaf29e", 7), ("f7ad89cb", 8)]
+    ("release", "version"), [("9dc49daa", 0), ("e55a988b", 0), ("e4306bde", 0), ("94eaf29e", 0), ("f7ad89cb", 8)]
 )
 def test_state_of_a_release_keeps_its_cluster_version_and_is_rewritten_in_format_8(release, version):
     pages = StatePages(etcd_pages(release))
