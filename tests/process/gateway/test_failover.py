@@ -6,7 +6,6 @@ from itertools import count
 
 import pytest
 from redis import Redis
-from rq import Queue
 
 from tests.process.support import WAIT_S, eventually
 from tests.support.gateway import OK, RawClient
@@ -112,10 +111,11 @@ def test_each_exec_that_pops_and_then_uses_the_key_takes_effect_once(cluster, as
 
 
 def test_rq_worker_runs_each_job_once(cluster, gateway, kv, tmp_path):
+    rq = pytest.importorskip("rq")
     url = f"redis://127.0.0.1:{gateway.port}?socket_timeout={4 * WAIT_S}"
     command = [sys.executable, "-m", "rq.cli", "worker", "--url", url, "--worker-class", "rq.SimpleWorker"]
     with Redis.from_url(url) as redis, Children() as children:
-        queue = Queue(connection=redis)
+        queue = rq.Queue(connection=redis)
         worker = children.start("worker", command)
         jobs = []
         for number in rounds_during_failover(cluster, kv.locate(queue.key)):
