@@ -71,7 +71,8 @@ def test_page_names_each_case_in_which_a_peer_is_faster(monkeypatch):
     for case in (("get", "one"), ("put", "one"), *(("job", kind) for kind in benchmarks_page.KINDS)):
         rates[case] = {"secret": [100], "Redis": [102]}
     monkeypatch.setattr(benchmarks_page, "peer_rates", lambda _: rates)
-    assert benchmarks_page.where_faster("etcd", False) == "etcd is faster in none of these cases."
-    assert benchmarks_page.where_faster("Redis", False) == (
+    cases = benchmarks_page.COMPARED, benchmarks_page.KINDS
+    assert benchmarks_page.where_faster("etcd", False, *cases) == "etcd is faster in none of these cases."
+    assert benchmarks_page.where_faster("Redis", False, *cases) == (
         "Redis is faster at `get` and `put` with 1 thread; at job with any number of callers."
     )
