@@ -2,6 +2,7 @@
 
 import re
 import subprocess
+from urllib.parse import parse_qs, urlsplit
 
 import pytest
 from prometheus_client import generate_latest
@@ -31,6 +32,11 @@ def samples(text, name, labels=("namespace", "queue")):
         for sample in family.samples
         if sample.name == name
     }
+
+
+def metrics_with_token(cluster):
+    (token,) = parse_qs(urlsplit(cluster.dashboard).query)["token"]
+    return fetch(cluster, "/metrics", Authorization=f"Bearer {token}")[1]
 
 
 def put_in_invalid_namespace(kv, name):
@@ -75,7 +81,8 @@ def test_page_and_metrics_show_queues_and_jobs_as_text(steady_cluster):
             assert (column(1), column(2)) == ([ids[state] for state in STATES], list(STATES))
             assert column(6) == [MARKUP + state for state in STATES]
 
-            text = fetch(cluster, "/metrics")[1]
+            assert ("shop", MARKUP) not in samples(fetch(cluster, "/metrics")[1], "zkv_queue_backlog_jobs")
+            text = metrics_with_token(cluster)
             for name in ("backlog_jobs", "delayed_jobs", "taken_jobs", "dead_letters"):
                 assert samples(text, f"zkv_queue_{name}")["shop", MARKUP] == 1
             assert 0 <= samples(text, "zkv_queue_oldest_ready_seconds")["shop", MARKUP] < 600
@@ -102,7 +109,7 @@ def test_page_and_metrics_show_queues_and_jobs_as_text(steady_cluster):
             button(page, "Close").click()
             cells, counts = section.locator(".groups tbody td").all_text_contents, ["1", "0", "0", "1", "1", "0"]
             eventually(lambda: cells() == ["billing", MARKUP, "shop", *counts], "the group's counts are shown")
-            lags = samples(fetch(cluster, "/metrics")[1], "zkv_group_lag_entries", ("namespace", "stream", "group"))
+            lags = samples(metrics_with_token(cluster), "zkv_group_lag_entries", ("namespace", "stream", "group"))
             assert lags["shop", MARKUP, "billing"] == 1
             press("Revive")
             confirm(page, "Revive")
