@@ -237,8 +237,9 @@ def countless_parts(target: Target) -> None:
 
 def pinging_flood(target: Target) -> None:
     """Send a flood mixed with ZeroMQ heartbeats and then drop the connection, with a client's CURVE key."""
-    hello = target.frame(messages.Hello(0))
-    for endpoint in cycle((target.node, target.manager)):
+    hellos = {target.node: messages.Hello(0), target.manager: messages.ClientHello(__version__)}
+    for endpoint in cycle(hellos):
+        hello = target.frame(hellos[endpoint])
         with sockets.dealer(sockets.process_context()) as dealer:
             dealer.set(zmq.RCVHWM, 0)  # or libzmq would abort this process, too
             dealer.set(zmq.HEARTBEAT_IVL, 1)
