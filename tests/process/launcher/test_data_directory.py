@@ -300,8 +300,9 @@ def test_mistaken_restart_neither_empties_cluster_nor_disables_encryption(tmp_pa
         (data / "plan.json").unlink()
         assert previous_cluster(str(data))["secret"] == str(tmp_path / "own")
         (data / "server1/options.json").unlink()
-        succeed(*start)
-        assert "secret" in json.loads(succeed("launch", "status", "--json", *there))["warnings"]
+        assert "had a secret" in run(*start).stderr
+        assert not (data / "secret").exists()
+        succeed(*start, f"--secret={secret}")
     finally:
         run("launch", "stop", *there)
 
