@@ -84,8 +84,11 @@ class RollingUpgrade:
         if not self._progress_file.exists():
             return
         name, _, boot = self._progress_file.read_text(errors="replace").partition(" ")
-        stopped = any(node["boot"] == boot and not node["up"] for node in self._launcher_status()["nodes"])
-        if stopped or any(node["boot"] == boot and node["draining"] for node in self._link.status()["nodes"]):
+        # A drained node leaves the manager's status a moment before its process exits.
+        members = [node for node in self._link.status()["nodes"] if node["boot"] == boot]
+        is_serving = any(node["state"] == "up" and not node["draining"] for node in members)
+        processes = [node for node in self._launcher_status()["nodes"] if node["boot"] == boot]
+        if any(not (is_serving and process["up"]) for process in processes):
             self.current = name
             self._start_again(name, boot)
         self._progress_file.unlink(missing_ok=True)
