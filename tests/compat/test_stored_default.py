@@ -70,8 +70,8 @@ def test_crashed_cluster_starts_with_its_shard_its_secret_and_exact_contents(ver
         with Client(manager, WAIT_S, secret=secret, namespace=contents.NAMESPACE) as shop:
             assert shop.entry("last").version == facts["version"]
             assert shop.put("last", "newer").version > facts["version"]
-        with pytest.raises(AccessDenied), Client(manager, WAIT_S, secret="") as stranger:
-            stranger.get("counter")
+        with pytest.raises(AccessDenied), Client(manager, WAIT_S, secret="") as without_secret:
+            without_secret.get("counter")
         expected = [facts["cluster"], 1, 3, 0, "healthy", CURRENT]
         eventually(lambda: summary() == expected, f"the cluster is {expected}")
     assert secret.read_bytes() == (FIXTURES / version / "default/run/data/secret").read_bytes()
