@@ -36,6 +36,7 @@ from tests.mutations import (  # noqa: F401  # each registers its mutations
     replication,
     restores,
     results,
+    slow_machines,
     step_work,
     stops,
     switches,

@@ -9,7 +9,6 @@ from typing import Any
 
 from tests.mutations.registry import disk_mutation, mutation
 from tests.simulator.patch import Patch, overridden
-from zkv.core import operations
 from zkv.core.client.direct import DirectRequests
 from zkv.core.client.fast_path import FastPath as ClientFastPath
 from zkv.core.client.links import Link
@@ -53,14 +52,9 @@ def rule_11_fast_path_ignores_lease(patch: Patch) -> None:
     """The fast path serves a get after the primary's lease has expired."""
 
     def stand_in(path: FastRequests, op: int) -> Any:
-        real = path._admission
+        return SimpleNamespace(covered_until_ms=float("inf"))
 
-        def admits_all(shards: Any, *arguments: Any) -> bool:
-            return (op == operations.GET and shards[0] in real.primary.active) or real.admits_all(shards, *arguments)
-
-        return SimpleNamespace(admits_all=admits_all)
-
-    mislead_fast_path(patch, "_admission", stand_in)
+    mislead_fast_path(patch, "_primary", stand_in)
 
 
 @disk_mutation

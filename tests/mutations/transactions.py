@@ -590,8 +590,8 @@ def rule_47_uncommitted_finish_reported(patch: Patch) -> None:
 
 @transaction_mutation
 def rule_47_resolved_without_leases(patch: Patch) -> None:
-    """A primary without leases answers queries."""
-    patch.set(Resolver, "_has_leases", lambda self, shard: shard in self.primary.active)
+    """A primary without leases reports at once that a record or intent is missing."""
+    patch.set(Resolver, "_is_confirmed", lambda self, shard, at_ms: True)
 
 
 @transaction_mutation

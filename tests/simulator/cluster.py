@@ -277,7 +277,7 @@ class SimCluster:
     def _record_request(self, route: Any, core: CheckedNode, client: int, request: Request) -> None:
         if request.op == operations.POLL:  # a client's core makes these calls itself
             self.counters[op_counter(operations.POLL)] += 1
-        self.reply_checker.record_request(route, core, client, request)
+        self.reply_checker.record_request(route, core, client, request, self.clock.now_ms)
 
     def crash_node(self, name: str) -> None:
         """Crash a node. The supervisor, if there is one, reports that to the manager."""

@@ -72,7 +72,6 @@ REQUIRED_COUNTERS: Final = (
     *RULE_COUNTERS[74],
     "frozen scans restarted",
     "idle periods ended by clients",
-    "expired leases dropped",
     "read leases returned",
     "epochs skipped",
     "duplicate requests",

@@ -38,7 +38,7 @@ READ: Final = "read"
 SILENT: Final = "silent"
 
 DESCRIPTIONS: Final = {
-    LEASE: "it has had no valid lease from {peer} for {duration}",
+    LEASE: "it has had no grant of a lease from {peer} for {duration}",
     STREAM: "its replication stream to {peer} has not advanced for {duration}",
     TAKEOVER: "its takeover has waited for {peer} for {duration}",
     FENCED: "it has waited for a newer shard map for {duration}",

@@ -174,5 +174,5 @@ def test_rule_27_write_waiting_for_replicas_is_dropped_at_deadline() -> None:
     bench.change(s="PL")
     bench.advance(100)
     assert held.status == "UNANSWERED", "the client has already reported an unknown outcome"
-    assert not bench.node("P").primary.replies.unleased
+    assert not bench.node("P").primary.replies.unconfirmed
     assert bench.get("P", S).value == "one"

@@ -17,16 +17,14 @@ WAIT_MS = 660
 # --- rule 11: a primary serves while it holds grants from all backups -------------------------------------------------
 
 
-def test_rule_11_primary_stops_serving_without_grant_of_one_replica() -> None:
+def test_rule_11_primary_answers_no_read_without_grant_of_one_replica() -> None:
     bench = Bench(s="PBC", t="PBC")
     bench.put("P", S, "one")
     bench.drop("C", "P", "GRANT")
     bench.advance(LEASE_MS - 150)
     assert bench.get("P", S).value == "one"
     bench.advance(150)
-    assert bench.get("P", S).status == "NOT_READY"
-    assert bench.put("P", S, "two").status == "NOT_READY"
-    assert bench.held_by("P", S) == bench.held_by("B", S)
+    assert bench.get("P", S).status == "UNANSWERED"
 
 
 def test_rule_11_lease_starts_when_request_is_sent() -> None:
@@ -36,7 +34,7 @@ def test_rule_11_lease_starts_when_request_is_sent() -> None:
     assert not bench.serves("P", "s")
     bench.release(grants, most=1)  # the reply to a request sent more than a lease ago
     assert not bench.serves("P", "s")
-    assert bench.get("P", S).status == "NOT_READY"
+    assert bench.get("P", S).status == "UNANSWERED"
     bench.heal(grants)
     assert bench.serves("P", "s")
 
@@ -67,7 +65,7 @@ def test_rule_11_duplicate_grant_does_not_renew_lease() -> None:
     assert not bench.serves("P", "s")
 
 
-def test_rule_11_primary_refuses_requests_after_long_pause() -> None:
+def test_rule_11_primary_waits_for_a_grant_after_long_pause() -> None:
     bench = Bench(s="PB", t="PB")
     bench.put("P", S, "one")
     bench.pause("P")
@@ -75,9 +73,9 @@ def test_rule_11_primary_refuses_requests_after_long_pause() -> None:
     bench.advance(LEASE_MS + 1)
     grants = bench.hold("B", "P", "GRANT")
     bench.resume("P")
-    assert read.status == "NOT_READY"
+    assert read.status == "UNANSWERED"
     bench.heal(grants)
-    assert bench.get("P", S).value == "one"
+    assert read.value == "one"
 
 
 # --- idle mode --------------------------------------------------------------------------------------------------------
@@ -114,13 +112,12 @@ def test_rule_11_first_request_in_idle_mode_waits_for_new_leases() -> None:
     assert bench.put("P", S, "two").status == "OK"
 
 
-def test_rule_11_request_in_idle_mode_is_refused_without_grant() -> None:
+def test_rule_11_request_in_idle_mode_is_not_answered_without_a_replica() -> None:
     bench = resting()
-    bench.drop("B", "P", "GRANT")
+    bench.drop("B", "P")
     read, write = bench.get("P", S), bench.put("P", S, "two")
     bench.advance(150)
-    assert (read.status, write.status) == ("NOT_READY", "NOT_READY")
-    assert bench.held_by("P", S) == bench.held_by("B", S)
+    assert (read.status, write.status) == ("UNANSWERED", "UNANSWERED")
 
 
 def test_rule_15_successor_skips_wait_for_leases_expired_in_idle_mode() -> None:
@@ -188,7 +185,7 @@ def test_rule_12_grants_for_other_shard_do_not_lease_deposed_primary() -> None:
     bench.advance(2)
     assert not bench.serves("P", "s")
     assert bench.serves("B", "s")
-    assert bench.get("P", S).status == "NOT_READY"
+    assert bench.get("P", S).status == "UNANSWERED"
     assert bench.get("B", S).value == "one"
 
 
@@ -196,6 +193,7 @@ def test_rule_12_grant_under_older_map_does_not_count() -> None:
     bench = Bench(s="PBC", t="PBC")
     bench.drop("B", "P", "GRANT")
     bench.change(s="PB")
+    bench.advance(1)  # the batch that announces the activation confirms the time at which it was sent
     assert bench.active("s") == "P"
     assert not bench.serves("P", "s")
     assert bench.get("P", S).status == "UNANSWERED"

@@ -33,7 +33,7 @@ def test_scan_of_two_shards_waits_for_the_newer_of_their_writes():
     assert scan.status == "OK"
 
 
-@pytest.mark.parametrize(("silent", "statuses"), [("B", ["NOT_READY", "OK"]), ("C", ["OK", "NOT_READY"])])
+@pytest.mark.parametrize(("silent", "statuses"), [("B", ["UNANSWERED", "OK"]), ("C", ["OK", "UNANSWERED"])])
 def test_lease_of_one_group_does_not_cover_another(silent, statuses):
     bench = Bench(s="PB", t="PC")
     bench.drop(silent, "P", "GRANT")

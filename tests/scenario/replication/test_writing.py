@@ -136,17 +136,14 @@ def test_rule_05_write_waits_indefinitely_for_every_replica() -> None:
     assert ask.status == "OK"
 
 
-def test_rule_05_the_lease_is_checked_again_before_the_acknowledgement() -> None:
+def test_rule_05_write_is_acknowledged_although_its_commit_outlasts_the_lease() -> None:
     bench = Bench(s="PBC", t="PBC")
     acks = bench.hold("C", "P", "ACK")
     ask = bench.put("P", S, "one")
-    grants = bench.drop("B", "P", "GRANT")
+    bench.drop("B", "P", "GRANT")
     bench.advance(700)
-    bench.heal(acks)
     assert ask.status == "UNANSWERED"
-    assert bench.node("P").primary.group_of[0].committed > 0  # type: ignore[union-attr]
-    bench.heal(grants)
-    bench.advance(50)
+    bench.heal(acks)
     assert ask.status == "OK"
 
 

@@ -80,7 +80,8 @@ CASES = {
     "_admit": {
         "SYSTEM": GET | {"sender": SYSTEM},
         "members": GET | {"sender": LOW + ord("B")},
-        "admits_all": {".primary.covered_until_ms": 0.0},
+        "admits_all": {".primary.active": set()},
+        "covered_until_ms": GET | {".primary.covered_until_ms": 0.0},
         "is_behind": {".state.storage.store.expiry.count": 1, ".expiration.is_behind": True},
         "type(key) not in": GETS | {"keys": [T, []]},
         "len(key)": {".fast_path.requests._max_key_chars": 1},
@@ -92,7 +93,7 @@ CASES = {
         "_order": {".held.order.by_client": {CLIENT: {1: HeldRequest(None)}}},
     },
     "admits_all": {
-        "covered_until_ms": GET | {".primary.covered_until_ms": 0.0},
+        "unreachable": {".primary.unreachable": {LOW + ord("B")}},
         "routed_by": {".primary.newest_term_start": 2},
         "active": {".primary.active": set()},
         "REPLIES_LIMIT": {".primary.replies.waiting": dict.fromkeys(range(admission.REPLIES_LIMIT))},

@@ -11,6 +11,7 @@ from tests.scenario.harness import S2, S3, Bench, S, T
 from zkv.core import operations
 from zkv.core.node.storage import sessions
 from zkv.core.protocol import wire
+from zkv.core.stalls import STALL_MS
 
 # --- rules 24 and 25: deduplication and definite refusals -------------------------------------------------------------
 
@@ -152,14 +153,14 @@ def test_rule_25_duplicate_of_refused_attempt_has_no_effect() -> None:
     bench = Bench(s="PB", t="PB")
     requests = bench.hold("x", "P", "REQUEST")
     grants = bench.drop("B", "P", "GRANT")
-    bench.advance(700)
+    bench.advance(STALL_MS + 300)
     refused = bench.put("P", S, "one")
     assert requests.held
     frame = requests.held[0]
     bench.heal(requests)
     assert refused.status == "NOT_READY", "the client may treat this refusal as definite"
     bench.heal(grants)
-    bench.advance(50)
+    bench.advance(150)
     bench.replay(frame)
     bench.advance(50)
     assert bench.held_by("P", S) is None
@@ -182,18 +183,18 @@ def test_rule_25_attempt_refused_for_distant_deadline_stays_refused() -> None:
 
 
 def test_rule_25_duplicate_of_applied_attempt_gets_no_definite_refusal() -> None:
-    """The original is still waiting for its commit when the duplicate arrives, after the lease or deadline has
-    passed.
+    """The original is still waiting for its commit when the duplicate arrives, after the primary has begun to
+    refuse requests, or after the deadline.
     """
-    for later_ms in (700, 810):
-        duplicate_denies_nothing(later_ms)
+    duplicate_denies_nothing(later_ms=STALL_MS + 300, timeout_ms=2 * STALL_MS)
+    duplicate_denies_nothing(later_ms=810, timeout_ms=800)
 
 
-def duplicate_denies_nothing(later_ms: float) -> None:
+def duplicate_denies_nothing(later_ms: float, timeout_ms: float) -> None:
     bench = Bench(s="PB", t="PB")
     requests = bench.hold("x", "P", "REQUEST")
     batches = bench.hold("P", "B", "BATCH")
-    write = bench.put("P", S, "one", timeout_ms=800)
+    write = bench.put("P", S, "one", timeout_ms=timeout_ms)
     assert requests.held
     frame = requests.held[0]
     bench.heal(requests)

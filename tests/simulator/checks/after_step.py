@@ -75,9 +75,12 @@ class StepChecker:
                 self._leases.record_return(process.boot, *read(ReadReturn, frame))
             elif kind == wire.ACK:
                 self._check_acknowledged(process, pid_of(address), frame)
+                primary = self._sim.processes[pid_of(address)]
+                assert isinstance(primary, NodeProcess)
+                self._leases.record_ack(process.boot, primary.boot, frame, self._sim.clock.now_ms)
             elif kind == wire.REPLY:
                 assert isinstance(process.core, CheckedNode)
-                self._replies.check_reply(address, frame, process.core, self._sim.clock.now_ms)
+                self._replies.check_reply(address, frame, process.core)
         elif kind == wire.FILLED:
             self._commits.check_backfill_report(*read(Filled, frame), self._sim.map.shards)
         elif kind == wire.BATCH:

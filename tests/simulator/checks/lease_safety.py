@@ -53,6 +53,8 @@ class LeaseChecker:
         self._slowest = slowest
         self._grants: dict[tuple[int, int], list[tuple[int, float]]] = {}
         """(grantor, holder) -> (grantor's map version, true time) of the last grant under each map version."""
+        self._acks: dict[tuple[int, int], dict[int, float]] = defaultdict(dict)
+        """(backup, primary) -> the backup's map version -> true time of its last acknowledgement under that map."""
         self._reads: dict[int, dict[int, dict[tuple[int, int], float]]] = defaultdict(dict)
         """Reader -> request number -> (shard, epoch) -> latest end of the read leases granted for that request. A
         duplicated request has several replies, and the reader may use any of them.
@@ -112,6 +114,10 @@ class LeaseChecker:
         else:
             given.append((version, now_ms))
 
+    def record_ack(self, backup: int, primary: int, frame: bytes, now_ms: float) -> None:
+        """Record an ACK frame, which confirms the epochs of its sender's map like a grant without a duration."""
+        self._acks[backup, primary][wire.decode_header(frame).map_version] = now_ms
+
     def record_return(self, reader: int, last: int) -> None:
         """Record that a reader returns the read leases of its requests up to `last`, including those in flight."""
         self._returned[reader] = max(last, self._returned[reader])
@@ -135,6 +141,15 @@ class LeaseChecker:
             until_ms = min(until_ms, next(ends_ms, NEVER) if len(self._durations) == 1 else max(ends_ms, default=NEVER))
         return until_ms
 
+    def _confirmed_until_ms(self, primary: int, entry: Shard, below: int) -> float:
+        """Return the true time up to which the grants and acknowledgements of all backups confirm a shard's epoch."""
+        until_ms = float("inf")
+        for backup in entry.replicas[1:]:
+            acks = self._acks[backup, primary]
+            acked_ms = max((ms for version, ms in acks.items() if entry.changed <= version < below), default=NEVER)
+            until_ms = min(until_ms, max(acked_ms, self._lease_end_ms(primary, (backup,), entry.changed, below)))
+        return until_ms
+
     # --- Checks -------------------------------------------------------------------------------------------------------
 
     def check_leases(self, process: NodeProcess) -> None:
@@ -155,9 +170,9 @@ class LeaseChecker:
                 raise Violation("invalid-lease", f"{process.pid} holds a lease that is longer than {peer:016x} granted")
 
     def check_served(
-        self, boot: int, maps: Iterable[ShardMap], shard: int, now_ms: float, *, any_replica: bool
+        self, boot: int, maps: Iterable[ShardMap], shard: int, arrived_ms: float, *, any_replica: bool
     ) -> None:
-        """Check that a node that sends a result was granted a lease that can still be valid (SAFETY 11-13).
+        """Check that a node that sends a result was confirmed for a time since the request arrived (SAFETY 11-13).
 
         `maps` are those that the node had during the step. A read lease counts only with `any_replica`. The check uses
         the grants that were sent, and none of the node's own records of them.
@@ -168,12 +183,12 @@ class LeaseChecker:
             entry = shard_map.shards[shard]
             until_ms = NEVER
             if entry.primary == boot:
-                until_ms = self._lease_end_ms(boot, entry.replicas[1:], entry.changed, shard_map.version + 1)
+                until_ms = self._confirmed_until_ms(boot, entry, shard_map.version + 1)
             elif any_replica and boot in entry.replicas:
                 until_ms = self._read_lease_end_ms(boot, shard, entry.epoch)
-            if now_ms <= until_ms + ROUNDING_MS:
+            if arrived_ms <= until_ms + ROUNDING_MS:
                 return
-        raise Violation("invalid-lease", f"{self._processes[boot].pid} sent a result of shard {shard} without a lease")
+        raise Violation("invalid-lease", f"{self._processes[boot].pid} sent an unconfirmed result of shard {shard}")
 
     def check_reads(self, process: NodeProcess, now_ms: float) -> None:
         """Check that a backup serves reads only under a read lease for its current epoch (SAFETY 13)."""

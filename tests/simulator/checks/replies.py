@@ -24,6 +24,7 @@ from zkv.core.shardmap import shards_of
 class Arrival(NamedTuple):
     """When a request arrived at a node."""
 
+    true_ms: float
     cluster_ms: int
     setbacks: int
     """How often the node had set its cluster time back by then."""
@@ -73,8 +74,8 @@ class ReplyChecker:
         self._read: list[tuple[int, int, int]] = []
         """(shard, version, oldest acceptable version) of each linearizable read that this step has answered."""
 
-    def record_request(self, route: Any, core: CheckedNode, client: int, request: Request) -> None:
-        """Record a request that a node has received."""
+    def record_request(self, route: Any, core: CheckedNode, client: int, request: Request, now_ms: float) -> None:
+        """Record a request that a node has received at the true time `now_ms`."""
         number, attempt, batch, _, _, op, indices, of, keys, *_ = request
         places = range(len(of)) if indices is None else indices
         if batch:
@@ -83,7 +84,7 @@ class ReplyChecker:
         # If a request arrives twice, the reply may belong to the first copy. That of a write may even have come on the
         # client's other connection, because its result is stored.
         earlier = self._requests.get((route, number, attempt))
-        arrival = Arrival(core.state.cluster_ms, len(core.setbacks)) if earlier is None else earlier.arrival
+        arrival = Arrival(now_ms, core.state.cluster_ms, len(core.setbacks)) if earlier is None else earlier.arrival
         if batch:
             arrival = self._arrivals.setdefault((core.boot, client, number, attempt), arrival)
         # A watch promises only committed events, and the reply to a SURVEY names the shards that it serves.
@@ -104,20 +105,21 @@ class ReplyChecker:
             newest=newest if earlier is None else earlier.newest,
         )
 
-    def check_reply(self, route: Any, frame: bytes, core: CheckedNode, now_ms: float) -> None:
+    def check_reply(self, route: Any, frame: bytes, core: CheckedNode) -> None:
         """Check a reply that a node sends.
 
         The reply must not refuse a write that this attempt has applied (SAFETY 18, 25), return an expired entry (SAFETY
-        28), or acknowledge a write on a shard with too few in-sync replicas (SAFETY 27). A result needs a lease at the
-        true time `now_ms`, whichever path produced it (SAFETY 11, 13).
+        28), or acknowledge a write on a shard with too few in-sync replicas (SAFETY 27). A result needs a lease or
+        another confirmation, whichever path produced it (SAFETY 11, 13).
         """
         number, attempt, _, statuses, versions, values = read(Reply, frame)
         request = self._requests.get((route, number, attempt))
         if request is None:
             return
         served = [status in (wire.OK, wire.UNMET) for status in statuses or bytes(len(request.leased))]
+        since_ms = request.arrival.true_ms
         for shard in set(compress(request.leased, served)):
-            self._leases.check_served(core.boot, core.step_maps, shard, now_ms, any_replica=request.any_replica)
+            self._leases.check_served(core.boot, core.step_maps, shard, since_ms, any_replica=request.any_replica)
         self._read += compress(zip(request.leased, versions, request.newest, strict=False), served)
         client, batch, places = request[:3]
         session = core.state.storage.sessions.find(client)
@@ -134,7 +136,7 @@ class ReplyChecker:
             for keys, packed, *_ in values or ():
                 of = shards_of(keys or (), len(core.map.shards))
                 for shard in set(of):
-                    self._leases.check_served(core.boot, core.step_maps, shard, now_ms, any_replica=False)
+                    self._leases.check_served(core.boot, core.step_maps, shard, since_ms, any_replica=False)
                 if packed:
                     self._shown += zip(of, wire.unpack_u64(packed), strict=True)
         all_ok = statuses or bytes(len(request.shards))

@@ -102,6 +102,13 @@ class CacheLeases:
 
     # --- granting -----------------------------------------------------------------------------------------------------
 
+    @property
+    def has_node_leases(self) -> bool:
+        """Whether some client may serve a key from its cache now."""
+        ends_ms = [log.granted_until_ms for log in self.logs.values()]
+        ends_ms += [until_ms for until_ms, _ in self._former]
+        return max(ends_ms, default=-inf) > self._context.now_ms
+
     def lease_ms(self, namespace: str | None) -> float:
         """Return the duration of a node lease, or 0 if none is granted. It shrinks while many requests recall keys."""
         context = self._context

@@ -76,6 +76,8 @@ class PeerFrames:
 
     def _on_ack(self, source: Address, header: wire.Header, frame: bytes) -> None:
         self.acks.primary.commits.require_map(header.map_version)
+        if header.map_version > self.state.map.version:
+            self.acks.primary.commits.record_newer_map(header.map_version)
         self.acks.on_ack(header.sender, read(Ack, frame))
 
     def _on_lease(self, source: Address, header: wire.Header, frame: bytes) -> None:

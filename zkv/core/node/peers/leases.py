@@ -1,7 +1,8 @@
 """Track the leases that let a primary serve on its own and tell its successor how long to wait (SAFETY 11, 12, 15).
 
-`LeaseRenewal` requests and grants leases, this module records them, and `Primary` checks them before a request is
-executed and again before its reply is sent.
+`LeaseRenewal` requests and grants leases, and this module records them. Before `Primary` sends a reply, it checks that
+they cover the time at which the request was executed. A grant that arrives after its own expiry therefore still counts
+for the requests that were executed before that expiry.
 
 A primary requests a *grant* from every peer to which it replicates. A grant applies to all shards that the two share,
 and carries the grantor's map version. It covers a shard only if the grantor knew the shard's latest change and the
@@ -32,7 +33,16 @@ MAX_FUTURE_GRANTS: Final = 8
 class PeerLease:
     """The lease that this node holds from one peer."""
 
-    __slots__ = ("confirmed_ms", "expiry_ms", "future_grants", "pending", "requested_ms", "version", "waiting_since_ms")
+    __slots__ = (
+        "confirmed_ms",
+        "expiry_ms",
+        "future_grants",
+        "pending",
+        "replied_ms",
+        "requested_ms",
+        "version",
+        "waiting_since_ms",
+    )
 
     def __init__(self) -> None:
         self.pending: dict[int, float] = {}
@@ -42,6 +52,8 @@ class PeerLease:
         """The send time of the newest request that got a reply."""
         self.waiting_since_ms = float("inf")
         """The send time of the oldest pending request after that one."""
+        self.replied_ms = float("-inf")
+        """When the last reply arrived."""
         self.expiry_ms = float("-inf")
         self.version = -1
         """The grantor's map version in the current grant, or -1 if there is none."""
@@ -108,12 +120,13 @@ class Leases:
         lease = self._peers.get(peer)
         return lease.waiting_since_ms if lease else float("inf")
 
-    def drop_lapsed(self, now_ms: float) -> int:
-        """Forget expired grants, so that they are requested as if for the first time. Return how many there were."""
-        lapsed = [lease for lease in self._peers.values() if lease.version >= 0 and lease.expiry_ms <= now_ms]
-        for lease in lapsed:
-            lease.version = -1
-        return len(lapsed)
+    def record_reply(self, peer: int, now_ms: float) -> None:
+        """Record that a grant of `peer` has arrived, however late."""
+        self._peers[peer].replied_ms = now_ms
+
+    def silent_since(self, since_ms: float) -> set[int]:
+        """Return the peers that have owed a reply since a time, and have sent none."""
+        return {peer for peer, lease in self._peers.items() if max(lease.waiting_since_ms, lease.replied_ms) < since_ms}
 
     def record_grant(self, peer: int, token: int, grantor_version: int, own_version: int) -> bool:
         """Record a grant. Return False if it matches no pending request."""

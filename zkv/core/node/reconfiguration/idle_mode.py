@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from zkv.core.node.cluster.manager_link import ManagerLink
-from zkv.core.node.replication.primary import Primary
+from zkv.core.node.state import NodeState
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import Awake
 
@@ -11,18 +11,15 @@ from zkv.core.protocol.messages import Awake
 class IdleMode:
     """Wakes the components of an idle node."""
 
-    def __init__(self, primary: Primary, manager_link: ManagerLink) -> None:
-        self.state = primary.state
-        self.primary = primary
+    def __init__(self, state: NodeState, manager_link: ManagerLink) -> None:
+        self.state = state
         self.manager_link = manager_link
 
     def leave(self) -> None:
-        """Leave idle mode, if the node is in it. Lapsed leases are requested again; client requests wait for them."""
+        """Leave idle mode, if the node is in it. The next tick requests the leases that have lapsed."""
         if self.manager_link.is_idle:
             state = self.state
             self.manager_link.leave_idle(state.now_ms)
-            state.counters["expired leases dropped"] += state.peers.leases.drop_lapsed(state.now_ms)
-            self.primary.refresh_leases()
             state.timer.request()
 
     def on_client_activity(self) -> None:

@@ -34,10 +34,16 @@ class Commits:
         """Number of groups with uncommitted batches. `Primary.flush` counts a group when it sends the first."""
         self._deferred: list[tuple[int, int]] = []
         """(peer, sequence number) of the batches that streams may count as committed once the new map is installed."""
+        self._newest_ack_map = 0
+        """The newest map version that an acknowledgement has shown before this node had it."""
         self.is_held = False
         """Whether a commit waits for this node's own WAL, or for a map that says which replicas have logged it."""
         self._required_map = 0
         """The newest map version under which a backup has sent an acknowledgement."""
+
+    def record_newer_map(self, version: int) -> None:
+        """Record that an acknowledgement has shown a newer map. None confirms an epoch until this node has that map."""
+        self._newest_ack_map = max(self._newest_ack_map, version)
 
     def require_map(self, version: int) -> None:
         """Record the map version of an acknowledgement, whose sender may have no disk in that map (SAFETY 70)."""
@@ -64,7 +70,7 @@ class Commits:
         needed = streams if required is None else [streams[index] for index in required]
         moved = False
         while pending:
-            counter, seqs, append = pending[0]
+            counter, seqs, append, sent_ms = pending[0]
             needed_seqs = seqs if required is None else [seqs[at] for at in required]
             if needed and not self._acked_by_all(needed, needed_seqs):
                 break
@@ -75,6 +81,8 @@ class Commits:
             moved = True
             group.committed = max(group.committed, counter)
             group.committed_seqs = seqs
+            if self._newest_ack_map <= self.state.map.version:  # no member knew of a later epoch (SAFETY 11)
+                group.confirmed_ms = sent_ms
             for peer, stream, seq in zip(group.receivers, streams, seqs, strict=True):
                 # The batch may hold refused entries of a fenced shard. Its receivers must not be told that it is
                 # committed before they have set those entries aside (SAFETY 17).
@@ -91,6 +99,8 @@ class Commits:
         while waiters and waiters[0][0] <= group.committed:
             _, reply = waiters.popleft()
             self._replies.resolve(reply)
+        if self._replies.unconfirmed:
+            self._replies.retry_unconfirmed()
 
     def _is_logged(self, group: ReplicaGroup, append: int) -> bool:
         """Return whether every replica with a disk has logged an acknowledged batch, and there is such a replica."""
@@ -110,7 +120,7 @@ class Commits:
         """Stop waiting for the acknowledgements of a group that is dissolved."""
         if group.pending:
             self.uncommitted_groups -= 1
-        for _, seqs, _ in group.pending:
+        for _, seqs, _, _ in group.pending:
             # Receivers must orphan these entries first, which they do when a header shows them the new map version.
             self._defer(zip(group.receivers, seqs, strict=True))
         group.pending.clear()

@@ -24,6 +24,7 @@ class ReplicaGroup:
         "changed",
         "committed",
         "committed_seqs",
+        "confirmed_ms",
         "copies",
         "early_acked",
         "learners",
@@ -61,8 +62,8 @@ class ReplicaGroup:
         """The counter up to which all of this primary's writes to the group are committed."""
         self.early_acked = 0
         """The counter of the newest write that was acknowledged early (SAFETY 27)."""
-        self.pending: deque[tuple[int, tuple[int, ...], int]] = deque()
-        """(last counter, sequence number in each receiver's stream, own WAL append) of each uncommitted batch."""
+        self.pending: deque[tuple[int, tuple[int, ...], int, float]] = deque()
+        """(last counter, sequence number in each stream, own WAL append, send time) of each uncommitted batch."""
         self.copies = 0
         """The number of in-sync replicas. If the primary has a WAL, only those with a disk count (SAFETY 70)."""
         self.waiters: deque[tuple[int, PendingReply]] = deque()
@@ -77,6 +78,8 @@ class ReplicaGroup:
         """
         self.until_ms = float("-inf")
         """The time until which leases cover every active shard of the group."""
+        self.confirmed_ms = float("-inf")
+        """When the newest batch was sent whose acknowledgements have confirmed the epochs of all shards (SAFETY 11)."""
 
     def join(self, learner: int) -> None:
         """Add `learner` to the required members."""

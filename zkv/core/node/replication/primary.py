@@ -3,10 +3,11 @@
 This is where a write is acknowledged. An executor passes the write to `write`, and `Admission` passes its reply to
 `reply_after_commit`; the fast path calls both itself. At the end of the step, `flush` sends one batch per group. When
 the last backup has acknowledged the batch and this node has logged it, `Commits.advance` commits it, and
-`HeldReplies.send` checks the leases once more and sends the reply.
+`HeldReplies.send` sends the reply.
 
 A shard is *active* once `Takeovers` has reconciled it under its current epoch. The primary serves and writes only
-active shards.
+active shards. It executes their requests with or without a lease, but sends a result only when the shard is *confirmed*
+for the time of the execution. A lease is such a confirmation in advance (SAFETY 11).
 
 Several methods take `waits`, which maps each group to the counter that it must commit before a reply may be sent.
 """
@@ -41,7 +42,7 @@ from zkv.core.protocol.messages import (
 )
 
 REPLIES_LIMIT: Final = 16_384
-"""Maximum number of replies that wait for a commit. Further requests are refused as BUSY."""
+"""Maximum number of replies that wait for a commit or a confirmation. Further requests are refused as BUSY."""
 FLUSH_BYTES: Final = 4 * 1024 * 1024
 """Batches are flushed within a step after this many request bytes, so that no batch is too large for the queues."""
 _COUNTER: Final = itemgetter(0)
@@ -82,6 +83,8 @@ class Primary:
         """The time until which leases cover all groups. It reduces the lease check to one comparison in most cases."""
         self.changed_with: dict[int, int] = {}
         """Peer -> the map version that its grant must have in order to cover all of its groups."""
+        self.unreachable: set[int] = set()
+        """The peers that have long left all requests for grants unanswered. Their shards refuse new requests."""
         self._under_replicated: set[int] = set()
         """Active shards with fewer than `min_in_sync` replicas. Writes to them are neither accepted nor
         acknowledged.
@@ -103,7 +106,8 @@ class Primary:
         return bool(self.commits.uncommitted_groups or self._dirty)
 
     def reply_after_commit(self, reply: PendingReply, waits: dict[ReplicaGroup, int]) -> None:
-        """Send `reply` once each group in `waits` has committed up to its counter, or at once if `waits` is empty."""
+        """Send the reply to a request that was just executed, once each group in `waits` has committed its counter."""
+        reply.executed_ms = self.state.now_ms
         if not waits:
             self.replies.send(reply)
             return
@@ -282,7 +286,7 @@ class Primary:
                 self.commits.uncommitted_groups += 1
             seqs = tuple([state.peers.send_batch(peer, packed) for peer in group.receivers])
             # The batch commits all writes to the group up to this counter.
-            group.pending.append((self.counter, seqs, state.wal.last_append))
+            group.pending.append((self.counter, seqs, state.wal.last_append, state.now_ms))
             if group.suffixes:
                 self._record_omitted(group)
             writes = [part for part in group.parts if type(part) is WritesPart]
@@ -326,7 +330,7 @@ class Primary:
             for peer in group.receivers:
                 changed_with[peer] = max(group.changed, changed_with.get(peer, 0))
         self.covered_until_ms = until
-        self.replies.retry_unleased()
+        self.replies.retry_unconfirmed()
 
     @property
     def thin_shards(self) -> int:
@@ -352,46 +356,50 @@ class Primary:
         outgoing = self.state.peers.outgoing
         return any(map(_FULL, filter(None, map(outgoing.get, group.receivers))))
 
-    def is_covered(self, shard: int, group: ReplicaGroup) -> bool:
-        """Return whether leases cover `shard` now (SAFETY 11, 12)."""
-        now_ms = self.state.now_ms
-        if now_ms < group.until_ms:
+    def serves(self, shards: Collection[int]) -> bool:
+        """Return whether this node executes requests for all of `shards`: they are active, and their replicas reply."""
+        if not self.active.issuperset(shards):
+            return False
+        if not self.unreachable:
             return True
-        # The group needs grants from after the latest change of any of its shards. An older one may cover this shard.
-        if now_ms < self.state.peers.leases.until_ms(group.members, self.state.map.shards[shard].changed):
-            return True
-        self.state.counters["lease expiries"] += 1
-        return False
+        cut_off = (group for group in self.groups if not self.unreachable.isdisjoint(group.members))
+        return all(group.shards.isdisjoint(shards) for group in cut_off)
 
     def is_activating(self, shards: Collection[int]) -> bool:
-        """Return whether this node is the primary of any of `shards` but cannot serve it yet.
-
-        That is the case at the start of an epoch, while the shard is being reconciled or no grant covers the change.
-        """
+        """Return whether this node is the primary of any of `shards` but is still reconciling it."""
         entries = self.state.map.shards
         boot = self.state.boot
         for shard in set(shards):
             # The shard is unknown, has another primary, or is not to be served by any node.
             if shard >= len(entries) or entries[shard].primary != boot or entries[shard].withheld:
                 continue
-            group = self.group_of[shard]
-            if shard in self.fenced:  # a newer epoch exists, in which this node may not be the primary
-                continue
-            if group is None or group.until_ms == float("-inf"):
+            if self.group_of[shard] is None:  # a fenced shard has a group, and may get another primary
                 return True
         return False
 
     def covers(self, shards: Collection[int]) -> bool:
-        """Return whether all of `shards` are active and covered by leases now."""
+        """Return whether all of `shards` are active and confirmed for the present, so that a result need not wait."""
+        return self.is_confirmed(shards, self.state.now_ms)
+
+    def is_confirmed(self, shards: Collection[int], at_ms: float) -> bool:
+        """Return whether all of `shards` are active, and certainly had no later primary at the time `at_ms`."""
         if not self.active.issuperset(shards):
             return False
-        if self.state.now_ms < self.covered_until_ms:
+        if at_ms < self.covered_until_ms:
             return True
-        for shard in set(shards):
-            group = self.group_of[shard]
-            if group is None or not self.is_covered(shard, group):
-                return False
-        return True
+        return all(self._is_shard_confirmed(shard, at_ms) for shard in set(shards))
+
+    def _is_shard_confirmed(self, shard: int, at_ms: float) -> bool:
+        """Return whether grants or acknowledgements confirm an active shard for a time (SAFETY 11, 12)."""
+        group = self.group_of[shard]
+        assert group is not None, "an active shard has a group"
+        if at_ms < group.until_ms or at_ms <= group.confirmed_ms:
+            return True
+        # The group needs grants from after the latest change of any of its shards. An older one may cover this shard.
+        if at_ms < self.state.peers.leases.until_ms(group.members, self.state.map.shards[shard].changed):
+            return True
+        self.state.counters["lease expiries"] += 1
+        return False
 
     # --- map changes --------------------------------------------------------------------------------------------------
 
@@ -488,7 +496,7 @@ class Primary:
     def apply_min_in_sync(self) -> None:
         """Judge the active shards by a changed `min_in_sync`, and send the replies that it no longer holds."""
         self._under_replicated = {shard for group in self.groups if self._is_thin(group) for shard in group.shards}
-        self.replies.retry_unleased()
+        self.replies.retry_unconfirmed()
 
     def copies_among(self, replicas: Sequence[int]) -> int:
         """Return how many of these in-sync replicas count. With a WAL, those are the ones with a disk (SAFETY 70)."""

@@ -64,6 +64,7 @@ class StallMonitor:
             yield Wait(stalls.READ, position=self._overflow.fetched)
 
     def _lease_waits(self) -> Iterator[Wait]:
+        """Yield the replicas whose leases have expired. Each grant is progress, even if it arrives too late."""
         now_ms = self.state.now_ms
         leases = self.state.peers.leases
         blocked: Counter[int] = Counter()
@@ -73,7 +74,7 @@ class StallMonitor:
             for peer in group.members:
                 if leases.until_ms((peer,), group.changed) <= now_ms:
                     blocked[peer] += len(group.shards)
-        return (Wait(stalls.LEASE, peer, shards) for peer, shards in blocked.items())
+        return (Wait(stalls.LEASE, peer, shards, leases.confirmed_ms(peer)) for peer, shards in blocked.items())
 
     def _stream_waits(self) -> Iterator[Wait]:
         """Yield the streams with unacknowledged batches. That to a learner blocks its shards only once it is full."""

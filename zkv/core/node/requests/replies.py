@@ -1,13 +1,15 @@
 """Represent the reply to a request while it is built and while `Primary` holds it (SAFETY 8).
 
-A reply is sent once every version that it reveals is committed, and only while the primary holds its leases (SAFETY 5).
-If the primary loses a shard in the meantime, the reply is not dropped. Its operations on that shard get the status
-MAYBE, which tells the client to retry under the same identity (SAFETY 18).
+A reply is sent once every version that it reveals is committed, and the other replicas have confirmed that this node
+was the primary when it executed the request (SAFETY 5, 11). If the primary loses a shard in the meantime, the reply is
+not dropped. Its operations on that shard get the status MAYBE, which tells the client to retry under the same identity
+(SAFETY 18).
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, MutableSequence, Sequence
+from math import inf
 from typing import Any, Final
 
 from zkv.core.node.entries.stored import ABSENT, StoredEntry, packed_for_client, size_of_all_stored, size_of_stored
@@ -20,6 +22,8 @@ MAX_STEP_REPLY_BYTES: Final = 4 * MAX_REPLY_BYTES
 """Maximum size of all replies in a step. Thousands of reads may be waiting for the commit of one large value."""
 BUSY_MS: Final = 2
 """Default retry delay after BUSY. It is short because most queues advance with the next acknowledgement."""
+_RESULTS: Final = wire.FINAL_STATUSES | {wire.GONE}
+"""The statuses that state something about a shard, and that only its primary may therefore send."""
 
 
 class PendingReply:
@@ -33,6 +37,7 @@ class PendingReply:
         "deadline_ms",
         "distinct_shards",
         "entries",
+        "executed_ms",
         "pending",
         "request",
         "route",
@@ -53,13 +58,15 @@ class PendingReply:
         self.route = route
         self.deadline_ms = deadline_ms
         """The time on this node's clock at which the client stops waiting."""
+        self.executed_ms = inf
+        """The time at which the request was executed, and for which its shards must be confirmed (SAFETY 11)."""
         self.writes = writes
         self.request = request
         self.attempt = attempt
         self.shards = shards
         """Shard of each operation."""
         self.distinct_shards: Collection[int] | None = None
-        """The same shards as a set, if some occur repeatedly. Checking their leases is faster with it."""
+        """The same shards as a set, if some occur repeatedly. Confirming them is faster with it."""
         self.versions: MutableSequence[int] = []
         self.values: list[Any] | None = None
         self.entries: list[StoredEntry] | None = None
@@ -140,14 +147,12 @@ class PendingReply:
         # Copy the list before changing it, because the session record and the tails share it.
         self.versions = list(self.versions)
         for position, shard in enumerate(self.shards):
-            if shard in shards and (self.statuses is None or self.statuses[position] in wire.FINAL_STATUSES):
+            if shard in shards and (self.statuses is None or self.statuses[position] in _RESULTS):
                 self.set_status(position, wire.MAYBE)
         self.blocked -= shards
 
     def result_shards(self) -> list[int]:
-        """Return the shards of the operations that have a result. Their leases are checked before the reply is sent."""
+        """Return the shards of the operations that have a result. They must be confirmed before the reply is sent."""
         if self.statuses is None:
             return list(self.shards)
-        return [
-            shard for shard, status in zip(self.shards, self.statuses, strict=True) if status in wire.FINAL_STATUSES
-        ]
+        return [shard for shard, status in zip(self.shards, self.statuses, strict=True) if status in _RESULTS]

@@ -1,8 +1,8 @@
 """Choose which operations of a served request are executed (SAFETY 8, 11, 19, 24, 25).
 
-An operation is executed only if its shard is active here, covered by a lease and routed by a recent enough map, and if
-`deduplication` has no result for it from an earlier attempt. These conditions are the same for all kinds of requests.
-The request's handler executes the chosen operations, and `Primary` sends the reply after they commit.
+An operation is executed only if its shard is served here and routed by a recent enough map, and if `deduplication`
+has no result for it from an earlier attempt. These conditions are the same for all kinds of requests. The request's
+handler executes the chosen operations, and `Primary` sends the reply after they are committed and confirmed.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Admission:
 
     def is_served(self, request: ClientRequest) -> bool:
         """Return whether all shards of a request are served here now and it was routed by a recent enough map."""
-        return self.primary.covers(request.shards) and request.routed_by >= self.primary.newest_term_start
+        return self.primary.serves(request.shards) and request.routed_by >= self.primary.newest_term_start
 
     def admits_all(self, shards: Collection[int], routed_by: int, writes: bool, uses_clock: bool) -> bool:
         """Return whether this node may execute new operations on all of `shards` now (SAFETY 11, 19, 27, 28).
@@ -51,13 +51,13 @@ class Admission:
         """
         state = self.state
         primary = self.primary
-        if state.now_ms >= primary.covered_until_ms:  # the lease of some shard may have ended (SAFETY 11)
+        if primary.unreachable:  # the replies for some shards could not be confirmed (SAFETY 11)
             return False
         if routed_by < primary.newest_term_start:  # the client's map may predate a primary term (SAFETY 19)
             return False
         if not primary.active.issuperset(shards):
             return False
-        if len(primary.replies.waiting) >= REPLIES_LIMIT:  # too many replies wait for their commits
+        if len(primary.replies.waiting) + len(primary.replies.unconfirmed) >= REPLIES_LIMIT:
             return False
         # A shard is below `min_in_sync`, the stream to some backup is full, or the versions have run out.
         if writes and (primary.is_under_replicated(shards) or primary.is_full):
@@ -159,7 +159,7 @@ class Admission:
         if shard >= len(entries) or entries[shard].primary != state.boot:
             return wire.MOVED
         group = self.primary.group_of[shard]
-        if shard not in self.primary.active or group is None or not self.primary.is_covered(shard, group):
+        if group is None or not self.primary.serves((shard,)):
             return wire.NOT_READY
         if routed_by < self.primary.term_start.get(shard, 0):  # the client's map predates this term (SAFETY 19)
             state.counters["old routes refused"] += 1
@@ -170,7 +170,7 @@ class Admission:
             return wire.THIN
         if writes and state.wal.disk.refuses_writes:
             return wire.BUSY  # a retry that has only shards of this node gets the error
-        if len(self.primary.replies.waiting) >= REPLIES_LIMIT:  # too many replies wait for their commits
+        if self.primary.replies.count >= REPLIES_LIMIT:
             return wire.BUSY
         if writes and not full.isdisjoint(group.receivers):  # a stream of the shard has no room for the write
             return wire.BUSY

@@ -97,8 +97,6 @@ class BulkPuts:
             # Frames have queued up behind the previous put and its deletes, so this step is left to them.
             self._take_step(self.primary.counter)
             return True
-        if self._lacks_lease(shards):
-            return True
         if growth is not None and self._evicts_for(growth):
             return True
         if self._has_lagging_backup(shards, self._counter):
@@ -119,10 +117,6 @@ class BulkPuts:
             fits_node = self.memory.will_have_room(growth.memory_bytes, frozenset())
             return fits_node and quota.evicts_in_ticks_for(growth.quota_bytes)
         return self.memory.evicts_in_ticks_for(growth.memory_bytes)
-
-    def _lacks_lease(self, shards: Sequence[int]) -> bool:
-        """Return whether this node is still the primary of `shards`, but would refuse a put until the next grant."""
-        return self.primary.active.issuperset(shards) and not self.primary.covers(shards)
 
     def _has_lagging_backup(self, shards: Sequence[int], counter: int) -> bool:
         """Return whether writes up to `counter` are in a backlog. Later writes do not count, so the wait ends."""

@@ -214,9 +214,7 @@ class Decider:
 
     def _for_takeover(self, request: ClientRequest, shards: Collection[int]) -> Hold | None:
         primary = self._primary
-        if primary.active.issuperset(shards) and self.state.now_ms < primary.covered_until_ms:
-            return None
-        if request.has_waited:
+        if primary.active.issuperset(shards) or request.has_waited:
             return None
         return self._defer(Reason.TAKEOVER, request, partial(primary.is_activating, shards), MAX_WAIT_MS)
 
@@ -249,7 +247,9 @@ class Decider:
     def _asks_for_early_ack(self, request: ClientRequest) -> bool:
         ack = request.ack or self._default_ack  # 0 is ACK_DEFAULT
         # A node that is stopping acknowledges a write only after its commit (see `planned_stop`).
-        return ack == wire.ACK_PRIMARY and not self.state.is_stopping
+        if ack != wire.ACK_PRIMARY or self.state.is_stopping:
+            return False
+        return self._primary.covers(request.shards)  # without a lease, the reply must wait for the backups anyway
 
     def _for_read_leases(self, request: ClientRequest) -> Hold | None:
         """Recall the read leases that prevent an early acknowledgement. If one remains, the reply awaits the commit."""

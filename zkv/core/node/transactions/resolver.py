@@ -14,6 +14,9 @@ counts as a change of the record, since its client is still at work.
 
 Every message is idempotent and is repeated until its purpose is achieved. A node that cannot answer with a committed
 state yet therefore just stays silent.
+
+A former primary lacks the records and intents that its successor has stored. An answer that one is missing therefore
+waits until its shard is confirmed for the time at which the question arrived (SAFETY 11).
 """
 
 from __future__ import annotations
@@ -71,6 +74,8 @@ class Resolver:
         self._sweep_ms = inf
         self._finished: dict[int, list[bytes]] = {}
         """Shard -> the keys of the records that the next sweep deletes."""
+        self._unconfirmed: dict[Resolve, tuple[float, list[int] | None]] = {}
+        """The questions that wait for a confirmation, each with the time of its first arrival and its way back."""
         self._rotate_ms = -inf
         """When the remembered versions of finished intents are next aged."""
 
@@ -104,6 +109,8 @@ class Resolver:
             self._locks.finished.expire()  # the versions kept for a client's late FINISH
         if now_ms >= self._sweep_ms:
             self._sweep()
+        if self._unconfirmed:
+            self._answer_confirmed()
         due_ms = self._resolve_abandoned()
         return min(due_ms, self._sweep_ms)
 
@@ -251,6 +258,11 @@ class Resolver:
         own = self._locks.find(shard, key)
         if own is not None and own.intent.home != home:
             own = None  # a faulty client has used one id with two homes
+        asked_ms, _ = self._unconfirmed.pop(message, (self.state.now_ms, None))
+        if own is None and verb in (QUERY, APPLY) and not self._is_confirmed(shard, asked_ms):
+            self._unconfirmed[message] = asked_ms, way_back
+            self.state.timer.request()  # any grant or acknowledgement may confirm the shard
+            return
         if verb == QUERY:
             if self._may_answer(shard, key, own):
                 outcome = DISCARD if own is None else APPLY  # a missing record means aborted (SAFETY 46)
@@ -271,6 +283,14 @@ class Resolver:
                 self.decisions.finish(RESOLVER, shard, key)
         elif self._may_confirm(verb, shard, key):  # the intent has already been finished
             self._routes.send(Resolve(FINISHED, transaction, home, participant), way_back)
+
+    def _answer_confirmed(self) -> None:
+        """Handle the questions again that have waited for a confirmation, unless this node may no longer act."""
+        for message, (_, way_back) in list(self._unconfirmed.items()):
+            if self._may_act(message.shard):
+                self.on_message(message, way_back)
+            else:
+                self._unconfirmed.pop(message, None)
 
     def _may_answer(self, shard: int, key: bytes, record: OpenTransaction | None) -> bool:
         """Return whether the home may answer a QUERY, because it has an outcome that its backups know (SAFETY 47)."""
@@ -293,18 +313,18 @@ class Resolver:
             self.state.timer.advance(self._sweep_ms)
 
     def _may_act(self, shard: int) -> bool:
-        """Return whether this node is the active primary of `shard`, holds its leases, and can write to it."""
+        """Return whether this node serves `shard`, and can write to it."""
         primary = self.primary
         if primary.is_out_of_versions or primary.is_under_replicated((shard,)) or self.state.wal.disk.refuses_writes:
             return False
         group = primary.group_of[shard]
         if group is None or primary.has_full_stream(group):
             return False
-        return self._has_leases(shard)
+        return primary.serves((shard,))
 
-    def _has_leases(self, shard: int) -> bool:
-        """Return whether this node holds the leases without which it must not act in `shard` (SAFETY 47)."""
-        return self.primary.covers((shard,))
+    def _is_confirmed(self, shard: int, at_ms: float) -> bool:
+        """Return whether this node has every record and intent that `shard` had committed at a time (SAFETY 47)."""
+        return self.primary.is_confirmed((shard,), at_ms)
 
     def _is_committed(self, shard: int, key: bytes) -> bool:
         """Return whether the present entry of an internal key is committed. A tombstone stays until it is."""

@@ -67,6 +67,7 @@ class FastRequests:
         """The mappings have the function of each operation that qualifies with one key, and with several."""
         state = self.state = admission.state
         self._admission = admission
+        self._primary = admission.primary
         self._guard = guard
         self._lock_queue = lock_queue
         self._order = order
@@ -132,6 +133,8 @@ class FastRequests:
         if sender == SYSTEM or sender in state.map.members:  # no client may use these ids
             return None
         if not self._admission.admits_all(shards, state.map.version, op in WRITES, uses_clock):
+            return None
+        if state.now_ms >= self._primary.covered_until_ms and op not in WRITES:  # its reply must wait (SAFETY 11)
             return None
         if self._expiry.count and self._expiration.is_behind:  # an entry may have expired (SAFETY 28)
             return None

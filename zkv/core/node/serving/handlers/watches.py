@@ -139,7 +139,7 @@ class WatchHandler(PrimaryHandler):
                 waits |= self._watches.open.change(part)
         shard_lists = [part.shards for part in _lists_of(request)]
         tokens = MultiScanReply(reply.route, reply.request, reply.attempt, shard_lists, reply.deadline_ms)
-        if not self.primary.covers(tokens.shards):
+        if not self.primary.serves(tokens.shards):
             return False
         tokens.timing = reply.timing
         tokens.values = [self._watches.current_tokens(shards)[1] for shards in tokens.shard_lists]
