@@ -49,7 +49,6 @@ from zkv.core.node.scans import scan
 from zkv.core.node.serving import cache_grants
 from zkv.core.node.serving.handlers import ranges
 from zkv.core.node.storage import followed_streams, renewals, sessions, watch_history, watch_pins
-from zkv.core.node.transactions import resolver
 from zkv.core.placement import layout
 from zkv.core.protocol import cached_reads, collections, groups
 from zkv.core.transport import direct
@@ -280,8 +279,9 @@ _TRANSACTIONS: Final = Table(
         ),
         Limit(
             "the time for which a dead or paused client keeps keys locked",
-            f"about {milliseconds(resolver.ABANDONED_MS)}, or {milliseconds(resolver.ABANDONED_MS + limits.GRACE_MS)} "
-            "if the transaction is large",
+            f"about {milliseconds(limits.ABANDONED_MS)}, up to {milliseconds(limits.ABANDONED_MS + limits.GRACE_MS)} "
+            "if the transaction is large or replies have been slow, and up to "
+            f"{milliseconds(limits.ABANDONED_MS + limits.LONGEST_GRACE_MS)} if an earlier attempt was too slow",
             "The nodes abort or complete the transaction.",
         ),
         Limit(

@@ -6,12 +6,18 @@ from collections.abc import Collection
 
 from tests.mutations.registry import mutation
 from tests.simulator.patch import Patch, overridden
+from zkv.client.transactions import run_committer
+from zkv.client.transactions.contention.shared import SharedState
+from zkv.client.transactions.run_committer import RunCommitter
+from zkv.core.client.attempts import BatchAttempt
+from zkv.core.client.timeouts import Timeouts
 from zkv.core.node.peers.leases import Leases
 from zkv.core.node.replication.backfill import Backfills
 from zkv.core.node.replication.backfill_progress import Backfill
 from zkv.core.node.replication.commits import Commits
 from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import Primary
+from zkv.core.node.transactions.resolver import Resolver
 from zkv.core.node.waits.watch import Poll, Watches
 
 
@@ -69,3 +75,49 @@ def rule_22_learner_needs_a_valid_lease(patch: Patch) -> None:
         return until_ms > self.state.now_ms and original(self, backfill)
 
     original = patch.set(Backfills, "has_grant", has_grant)
+
+
+@mutation
+def rule_26_slow_attempts_repeated(patch: Patch) -> None:
+    """A client gives up each attempt after a fixed time, however slow the last replies were."""
+    patch.set(Timeouts, "_extend", lambda self, attempt: False)
+
+
+@mutation
+def rule_26_slow_attempt_uses_up_its_call(patch: Patch) -> None:
+    """A client waits for a slow reply until the deadline of its call, and never repeats a lost request."""
+
+    def extend(self: Timeouts, attempt: BatchAttempt) -> bool:
+        with overridden(attempt, "deadline_ms", float("inf")):
+            return bool(original(self, attempt))
+
+    original = patch.set(Timeouts, "_extend", extend)
+
+
+@mutation
+def rule_47_slow_replies_get_no_grace(patch: Patch) -> None:
+    """A transaction does not ask for more time when the replies to its client have been slow."""
+    patch.set(run_committer, "STEPS_OF_RECORD", 0)
+
+
+@mutation
+def rule_47_slow_commit_gets_no_grace(patch: Patch) -> None:
+    """A transaction does not ask for more time after the nodes have taken an attempt for abandoned."""
+
+    def least_grace_ms(self: RunCommitter) -> int:
+        with overridden(self, "_longest_commit_ms", 0.0):
+            return int(original(self))
+
+    original = patch.set(RunCommitter, "_least_grace_ms", least_grace_ms)
+
+
+@mutation
+def rule_47_answers_need_a_lease(patch: Patch) -> None:
+    """A primary reports a missing record or intent only while it has a lease."""
+    patch.set(Resolver, "_is_confirmed", lambda self, shard, at_ms: self.primary.covers((shard,)))
+
+
+@mutation
+def rule_58_abort_ignores_slow_replies(patch: Patch) -> None:
+    """The timeout of an ABORT is fixed, so on a slow machine the next attempt meets the locks of the last."""
+    patch.set(SharedState, "allowance_ms", lambda self: 0.0)

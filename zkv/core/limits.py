@@ -95,8 +95,12 @@ SHARE_NEW_ENTRIES: Final = 256 * 1024
 """The further entries of collections that it creates in one shard. A node writes these ahead, in several steps."""
 SHARE_BYTES: Final = 36 * MIB
 """Its keys and written values in one shard, and the results there: two values of the default maximum size, and more."""
+ABANDONED_MS: Final = 1000.0
+"""The usual time between two steps of a transaction after which the nodes take it for abandoned."""
 GRACE_MS: Final = 4000
-"""The time that a large transaction may ask for between two steps, besides the usual time."""
+"""The further time that a transaction asks for if it is large, and at most if replies have been slow."""
+LONGEST_GRACE_MS: Final = 30_000
+"""The most that it may ask for, after the time has not sufficed for an earlier attempt."""
 HOLD_MS: Final = 500
 """The longest time for which a transaction that only reads may keep writers away without locks."""
 OPEN_TRANSACTIONS: Final = 1024

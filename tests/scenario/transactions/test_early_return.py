@@ -23,9 +23,10 @@ from zkv.client.plans import One
 from zkv.client.transactions.atomic import execute_atomically
 from zkv.client.transactions.commit import without_false_versions
 from zkv.client.waits.watch_requests import events_of
+from zkv.core.limits import ABANDONED_MS
 from zkv.core.node.locks.blockers import MAX_WAIT_MS
 from zkv.core.node.storage import locks
-from zkv.core.node.transactions.resolver import ABANDONED_MS, KEPT_RECORDS, RETRY_MS, SWEEP_MS
+from zkv.core.node.transactions.resolver import KEPT_RECORDS, RETRY_MS, SWEEP_MS
 from zkv.core.operations import COMMIT, FINISH, GET, PREPARE, PUT
 from zkv.core.protocol import wire
 from zkv.core.protocol.steps import TransactionStep

@@ -20,8 +20,9 @@ from tests.scenario.transaction_calls import (
     write_both,
 )
 from tests.scenario.transactions.support import ManagedRunner, Stopped, at_call, has_locks
+from zkv.core.limits import ABANDONED_MS
 from zkv.core.node.memory.memory_limit import WAITS_FOR_ROOM, MemoryLimit
-from zkv.core.node.transactions.resolver import ABANDONED_MS, RETRY_MS
+from zkv.core.node.transactions.resolver import RETRY_MS
 from zkv.core.protocol import wire
 
 

@@ -10,11 +10,11 @@ from tests.scenario.transactions.support import Layout
 from zkv.client.plans import One
 from zkv.client.transactions.atomic import Expectation, execute_atomically
 from zkv.core.keys import split_internal
+from zkv.core.limits import ABANDONED_MS
 from zkv.core.node.collections.collection import Collection
 from zkv.core.node.execution import room
 from zkv.core.node.execution.staging import Failed
 from zkv.core.node.storage.wal_buffer import DiskStatus
-from zkv.core.node.transactions.resolver import ABANDONED_MS
 from zkv.core.operations import ABORT, ATOMIC, COMMIT, GET, INCR, LOCK, PREPARE
 from zkv.core.protocol import wire
 from zkv.errors import ConditionFailed, OutOfMemory, ShardUnavailable, TimedOut, UsageError, WrongType

@@ -17,8 +17,9 @@ from tests.scenario.transaction_calls import (
     values,
 )
 from tests.scenario.transactions.support import LAYOUTS
+from zkv.core.limits import ABANDONED_MS
 from zkv.core.node.locks.blockers import MAX_WAIT_MS
-from zkv.core.node.transactions.resolver import ABANDONED_MS, RETRY_MAX_MS, RETRY_MS
+from zkv.core.node.transactions.resolver import RETRY_MAX_MS, RETRY_MS
 
 
 def outcome_after(steps):

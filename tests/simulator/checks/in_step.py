@@ -290,8 +290,8 @@ class RecordingRouting(Router):
 class CheckedTimeouts(Timeouts):
     """Checks every attempt that is sent."""
 
-    def register(self, link: Link, request: int, attempt: BatchAttempt, sent_ms: float) -> None:
-        super().register(link, request, attempt, sent_ms)
+    def register(self, link: Link, request: int, attempt: BatchAttempt, sent_ms: float, deadline_ms: float) -> None:
+        super().register(link, request, attempt, sent_ms, deadline_ms)
         left = attempt.batch.remaining
         if left is not None and not left.issuperset(attempt.indices):
             # The caller may already have been told that the operation was not done.

@@ -14,7 +14,7 @@ from tests.simulator.hosts.host import current_host
 from tests.simulator.hosts.part import FAILURES, MAX_TIMEOUT_S, Disturbed, expect
 from tests.simulator.recipes.programs import Programs
 from zkv import AsyncTransaction
-from zkv.core.node.transactions.resolver import ABANDONED_MS
+from zkv.core.limits import ABANDONED_MS
 from zkv.errors import ClosedError, ZkvError
 
 KEYS: Final = "words1", "words2", "words3"

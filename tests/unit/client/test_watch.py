@@ -15,6 +15,7 @@ from tests.support.wording import raises
 from tests.unit.client.fake_front_end import FakeFrontEnd
 from tests.unit.core.client.harness import CLUSTER, S2, S3, A, B, C, ClientHarness, S, SentRequest, T, map_of
 from zkv import Event
+from zkv.client.transactions.contention.shared import SharedState
 from zkv.client.translate import call_of
 from zkv.client.waits import polls
 from zkv.client.waits.existence import WaitOperations
@@ -23,6 +24,7 @@ from zkv.client.waits.watch import Watch, WatchOperations
 from zkv.client.waits.watch_requests import tokens_plan, watch_plan
 from zkv.core import operations
 from zkv.core.client.sending import STEP_OPS, WINDOW
+from zkv.core.client.state import ClientState
 from zkv.core.client.waits.results import store_doubt
 from zkv.core.protocol import wire
 from zkv.errors import ProtocolError, TimedOut, UsageError, WatchLost
@@ -305,6 +307,9 @@ class Waiter(WaitOperations):
     manager = "tcp://m:1"
     namespace = None
     timeout_s = 5.0
+
+    def _shared_state(self):
+        return SharedState(ClientState(1), float)
 
 
 @pytest.fixture

@@ -42,7 +42,7 @@ TICK_S: Final = 0.5
 WRITE_S: Final = 2.0
 REQUEST_S: Final = 1.0
 """The timeouts of a renewal, and of the other requests of a round. They are so short that a shard that does not answer
-cannot let the locks in other shards expire.
+cannot let the locks in other shards expire. Slow replies extend them to at most twice these times.
 """
 
 
@@ -145,7 +145,7 @@ class LockKeeper:
             _stored_keys(LOCK_PREFIX, locks),
             values=[lock.lease.key.value(KEPT_TTL_S) for lock in locks],
             operands=[lock.lease.version for lock in locks],
-            timeout_s=WRITE_S,
+            timeout_s=_timeout_s(client, WRITE_S),
             stored=True,
         )
         renewed = []
@@ -169,7 +169,7 @@ class LockKeeper:
             _stored_keys(STAMP_PREFIX, locks),
             values=[lock.lease.key.state(lock.lease.version) for lock in locks],
             ttls=[STAMP_TTL_MS] * len(locks),
-            timeout_s=REQUEST_S,
+            timeout_s=_timeout_s(client, REQUEST_S),
             stored=True,
         )
         released = []
@@ -184,14 +184,14 @@ class LockKeeper:
                 operations.DELETE_IF_VERSION,
                 _stored_keys(STAMP_PREFIX, released),
                 operands=[lock.lease.stamp_version for lock in released],
-                timeout_s=REQUEST_S,
+                timeout_s=_timeout_s(client, REQUEST_S),
                 stored=True,
             )
 
     def _refresh_steps(self, client: FullClient, locks: Sequence[KeptLock]) -> Generator[Step, Any, None]:
         """Read the locks whose versions have changed, to tell a lost lock from a write whose reply was lost."""
         keys = _stored_keys(LOCK_PREFIX, locks)
-        replies = yield raw_plan(client, operations.GET, keys, timeout_s=REQUEST_S, stored=True)
+        replies = yield raw_plan(client, operations.GET, keys, timeout_s=_timeout_s(client, REQUEST_S), stored=True)
         for lock, reply in zip(locks, replies, strict=True):
             if isinstance(reply, ZkvError) or lock.lease not in self._locks:
                 continue
@@ -200,6 +200,10 @@ class LockKeeper:
             else:
                 lock.lease.until_s = 0.0  # the holder gets LockLost from its next call
                 self._locks.pop(lock.lease, None)
+
+
+def _timeout_s(client: FullClient, usual_s: float) -> float:
+    return usual_s + min(client._shared_state().allowance_ms() / 1000, usual_s)
 
 
 def _stored_keys(prefix: str, locks: Sequence[KeptLock]) -> list[str | bytes]:

@@ -100,7 +100,9 @@ class LockLease:
         failure = f"could not acquire the lock {self.name!r}"
         has_read = False
         read_first = self._state.in_doubt or changed_s >= deadline  # otherwise write first: most locks are free
-        shortest_s = max(MIN_STEP_S, MIN_STEP_TRIPS * self._client._shared_state().round_trip_bound_ms() / 1000)
+        shared = self._client._shared_state()
+        shortest_s = max(MIN_STEP_S, MIN_STEP_TRIPS * shared.round_trip_bound_ms() / 1000)
+        shortest_s += shared.allowance_ms() / 1000
         if not read_first and line.expects_others():
             yield from line.wait()
         while True:

@@ -31,7 +31,7 @@ from zkv.errors import ClosedError, ConditionFailed, LockLost, UsageError, ZkvEr
 from zkv.values.codes import short
 
 CLEANUP_S: Final = 1.0
-"""Timeout of ABORT and FINISH. After this time the nodes take over."""
+"""The usual timeout of ABORT and FINISH. After this time the nodes take over."""
 BRIEF_WAIT_MS: Final = 20
 BRIEF_PREPARE_S: Final = 1.0
 """How long an attempt that does not wait lets an ATOMIC wait for locks, and waits for the reply to a PREPARE or to a
@@ -61,14 +61,15 @@ class StepSender:
         may_be_large: bool = False,
         heavy_shards: set[int] | None = None,
         cleanup_s: Callable[[], float] = lambda: CLEANUP_S,
+        least_grace_ms: Callable[[], int] = lambda: 0,
     ) -> None:
         """`left_s` returns the time until the transaction's deadline, and `clock` the time in milliseconds.
 
         Unless it `waits`, the attempt soon gives up at a lock or a silent node that it meets before its decision.
 
         Unless it `may_be_large`, it never sends its shares in waves or parts. `heavy_shards` collects, over all
-        attempts, the shards that have refused a step as too much work for one request. `cleanup_s` may shorten the
-        timeout of ABORT and FINISH.
+        attempts, the shards that have refused a step as too much work for one request. `cleanup_s` returns the
+        timeout of ABORT and FINISH, and `least_grace_ms` the further time that each step asks the nodes for.
         """
         self.transaction = transaction
         self._pid = os.getpid()
@@ -87,7 +88,8 @@ class StepSender:
         self._waits = waits
         self._may_be_large = may_be_large
         self._heavy_shards = set() if heavy_shards is None else heavy_shards
-        self._grace_ms: int | None = None
+        self._grace_ms = 0
+        self._least_grace_ms = least_grace_ms
         self._put_bytes: int | None = None
         self.is_move = False
         """What its steps send as `TransactionStep.is_move`."""
@@ -136,7 +138,7 @@ class StepSender:
 
     def _clean_up(self, op: int, shards: Sequence[int]) -> Generator[Step, Any, list[OpResult | ZkvError]]:
         """Send ABORT or FINISH with a short timeout. Errors are returned, because the nodes complete the work."""
-        return self._send(op, shards, None, min(CLEANUP_S, self._cleanup_s()))
+        return self._send(op, shards, None, self._cleanup_s())
 
     def _send_checked(
         self,
@@ -231,8 +233,11 @@ class StepSender:
             put_bytes = self._put_bytes
         home = self._home or 0
         is_move = 1 if self.is_move else None
+        grace_ms = None
+        if op != operations.ATOMIC or self._grace_ms:  # an ATOMIC leaves no record, unless it follows parts
+            grace_ms = max(self._grace_ms, self._least_grace_ms()) or None
         return steps.TransactionStep(
-            reads, ranges, ops, home, participants, self._version, decided, self._grace_ms, staged, put_bytes, is_move
+            reads, ranges, ops, home, participants, self._version, decided, grace_ms, staged, put_bytes, is_move
         )
 
     def _has_become_heavy(self, shard: int, reply: OpResult) -> bool:

@@ -108,7 +108,8 @@ class WaitOperations:
                 watch.stop()
 
     def _request_timeout_s(self, until_s: float) -> float:
-        return min(max(until_s - now_s(), LEAST_CHECK_S), self.timeout_s)
+        least_s = LEAST_CHECK_S + cast(FullClient, self)._shared_state().allowance_ms() / 1000
+        return min(max(until_s - now_s(), least_s), self.timeout_s)
 
     def _exists_flags(self, call: Call, _: ShardMap) -> list[Any]:
         if call.failures:

@@ -14,6 +14,7 @@ replica_selection   chooses the replica for a read, and budgets hedged reads
 sending             sends attempts, within a window for each node
 direct              decides which attempts take the direct connection, and repeats them on the DEALER
 timeouts            hedges slow reads, and gives up on the attempts that will get no reply
+recent_delay        remembers slow replies, for which the client extends its own timeouts
 retries             queues unfinished operations again, after a backoff and within a budget
 links               the state of the link to one node
 pause_detector      notices that the clock of a node has stopped

@@ -42,6 +42,7 @@ class BatchAttempt:
 
     __slots__ = (
         "batch",
+        "deadline_ms",
         "hedged",
         "indices",
         "is_direct",
@@ -80,6 +81,8 @@ class BatchAttempt:
         self.large = False
         """Whether the request is large, so that the node interleaves it with those of other clients."""
         self.sent_ms = 0.0
+        self.deadline_ms = 0.0
+        """The earliest deadline of its calls when it was sent."""
         self.timeout_ms = 0.0
         self.offset_ms = 0.0
         """The estimated offset of the node's clock when the request was sent."""

@@ -11,6 +11,7 @@ from zkv.core.client import failure_outcome
 from zkv.core.client.attempts import BatchAttempt
 from zkv.core.client.calls import Call
 from zkv.core.client.liveness import Liveness
+from zkv.core.client.recent_delay import LEAST_DELAY_MS
 from zkv.core.client.results import TIMED_OUT, TOO_LARGE, Failure
 from zkv.core.client.retries import Retries
 from zkv.core.client.routing import Releases, Router
@@ -19,6 +20,7 @@ from zkv.core.client.unanswered import Unanswered
 from zkv.core.protocol import fields, wire
 from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import Reply, read
+from zkv.core.protocol.waits import HOLD_MS
 from zkv.core.protocol.wire import Malformed
 
 RESULT_LOST: Final = {
@@ -89,6 +91,8 @@ class ReplyHandler:
         # A reply may have waited at the node, so it can only lower the estimate.
         if latency_ms < link.round_trip.estimate_ms:
             link.round_trip.record(latency_ms)
+        if latency_ms > LEAST_DELAY_MS:
+            self._record_delay(attempt)
         if batch.any_replica:
             link.record_latency(latency_ms)
             self.router.selector.record_latency(latency_ms)
@@ -109,6 +113,14 @@ class ReplyHandler:
             self._stop_if_exceeded(call)
         if header.map_version > self.state.map.version:
             self.liveness.pull_map(source)
+
+    def _record_delay(self, attempt: BatchAttempt) -> None:
+        """Record how long the reply to an attempt has taken, apart from what the node or the program has added."""
+        now_ms = self.state.now_ms
+        # After its call has ended, a reply lies in the socket until the program makes another call.
+        awaited_until_ms = min(now_ms, attempt.deadline_ms)
+        held_ms = HOLD_MS if attempt.op in operations.LONG_POLLS else 0.0
+        self.state.delay.record(awaited_until_ms - attempt.sent_ms - held_ms, now_ms)
 
     def _stop_if_exceeded(self, call: Call) -> None:
         """Fail the rest of a call that has fetched more than its allowance."""

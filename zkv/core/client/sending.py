@@ -185,7 +185,7 @@ class Sender:
             direct = None
             if self._direct.holds(link, attempt):
                 return
-        self._timeouts.register(link, request, attempt, state.now_ms)
+        self._timeouts.register(link, request, attempt, state.now_ms, deadline_ms)
         if size_bytes > wire.SMALL_BYTES:
             attempt.large = True
             attempt.timeout_ms = large_timeout_ms(attempt, len(body))
@@ -193,7 +193,8 @@ class Sender:
         state.send_packed(destination, wire.REQUEST, body)
         _, frame = state.out[-1]
         if direct is not None:
-            repeat_ms = repeat_time_ms(state.now_ms, deadline_ms, direct_wait_ms(link))
+            wait_ms = direct_wait_ms(link) + state.delay.allowance_ms(state.now_ms)
+            repeat_ms = repeat_time_ms(state.now_ms, deadline_ms, wait_ms)
             link.unconfirmed[request] = wire.new_tuple(DirectRequest, (frame, state.now_ms, repeat_ms))
             attempt.is_direct = True
             state.due_ms = min(state.due_ms, repeat_ms)

@@ -27,7 +27,8 @@ from zkv.core.transport.fragments import Fragments
 ATTEMPT_MS: Final = 500.0
 """Timeout of the first attempt, plus a round trip. It doubles with each attempt.
 
-After a timeout, the client requests a newer map from the manager and retries the unfinished operations.
+After a timeout, the client requests a newer map from the manager. It retries the unfinished operations, unless other
+replies have recently been as slow.
 """
 REPLICA_ATTEMPT_MS: Final = 150.0
 """Timeout at a backup. It is short because the primary can always be asked instead."""
@@ -73,11 +74,12 @@ class Timeouts:
         self._fragments = fragments
         self._hedging = hedging
 
-    def register(self, link: Link, request: int, attempt: BatchAttempt, sent_ms: float) -> None:
+    def register(self, link: Link, request: int, attempt: BatchAttempt, sent_ms: float, deadline_ms: float) -> None:
         """Record an attempt as in flight, and set its timeout."""
         state = self.state
         assert link.offset_ms is not None
         attempt.sent_ms = sent_ms
+        attempt.deadline_ms = deadline_ms
         attempt.offset_ms = link.offset_ms
         timeout_ms = REPLICA_ATTEMPT_MS if attempt.op in operations.REPLICA_READS else ATTEMPT_MS
         timeout_ms = min(timeout_ms * 2 ** min(attempt.number - 1, 8), ATTEMPT_MAX_MS)
@@ -100,7 +102,7 @@ class Timeouts:
         """Register a batch and its first attempt, which a fast path has sent."""
         attempt.batch.attempts = 1
         self.router.register(attempt.batch)
-        self.register(link, request, attempt, sent_ms)
+        self.register(link, request, attempt, sent_ms, attempt.batch.deadline_ms())
         if direct is not None:
             attempt.is_direct = True
             link.unconfirmed[request] = direct
@@ -167,14 +169,36 @@ class Timeouts:
         now_ms = self.state.now_ms
         for boot, link in self.state.links.items():
             late = [request for request, attempt in link.in_flight.items() if now_ms >= link.expiry_ms(attempt)]
-            if late and self._fragments.is_progressing(boot, now_ms):  # a large request or reply is still in transit
+            if not late:
+                continue
+            if self._fragments.is_progressing(boot, now_ms):  # a large request or reply is still in transit
                 for attempt in map(link.in_flight.__getitem__, late):
                     # A retry would take just as long, so extend the timeout instead.
                     elapsed_ms = now_ms - attempt.sent_ms
                     attempt.timeout_ms = elapsed_ms + max(ATTEMPT_MS + link.round_trip.bound_ms, elapsed_ms / 2)
                 self.liveness.pull_map()  # the node may have died in the middle of the transfer
-            elif late:
-                self.abandon_attempts(boot, late)
+                continue
+            lost = [request for request in late if not self._extend(link.in_flight[request])]
+            if lost:
+                self.abandon_attempts(boot, lost)
+            else:
+                self.liveness.pull_map()  # the node may be gone instead of slow
+
+    def _extend(self, attempt: BatchAttempt) -> bool:
+        """Extend the timeout of an attempt if other replies have recently taken as long. Return whether they have.
+
+        A retry would only add to the load. Half of the call's time is kept for one, in case the request is lost.
+        """
+        if attempt.op in operations.REPLICA_READS:  # the primary can be asked instead
+            return False
+        now_ms = self.state.now_ms
+        expected_ms = held_ms(attempt.op) + self.state.delay.allowance_ms(now_ms)
+        limit_ms = min(expected_ms, (attempt.deadline_ms - attempt.sent_ms) / 2)
+        elapsed_ms = now_ms - attempt.sent_ms
+        if elapsed_ms + HELLO_MS > limit_ms:
+            return False
+        attempt.timeout_ms = min(limit_ms, elapsed_ms + ATTEMPT_MS)
+        return True
 
     # --- failed attempts ----------------------------------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ from zkv.client.transactions.contention.shared import SharedState
 from zkv.client.transactions.footprint import Footprint, Share
 from zkv.client.transactions.group_commit.groups import CommitGroup, written_keys
 from zkv.client.transactions.lockless_reads import only_read
-from zkv.client.transactions.step_sender import StillLocked
+from zkv.client.transactions.step_sender import CLEANUP_S, StillLocked
 from zkv.errors import AccessDenied, TimedOut
 from zkv.values.codes import short
 
@@ -37,6 +37,14 @@ LATE_CLEANUP_S: Final = 0.25
 """The timeout of an ABORT or FINISH after the deadline, besides the round trip to the cluster."""
 MAX_REMEMBERED_FUNCTIONS: Final = 1024
 NAMES_SHOWN: Final = 3
+
+
+def cleanup_timeout_s(shared: SharedState, deadline_ms: float) -> float:
+    """Return how long an ABORT or FINISH may take. After the deadline, that is only a short grace."""
+    left_s = (deadline_ms - shared.clock()) / 1000
+    late_s = LATE_CLEANUP_S + shared.round_trip_bound_ms() / 1000
+    # If the ABORT arrived too late, the next attempt would meet the locks of this one.
+    return min(max(left_s, late_s), CLEANUP_S + shared.allowance_ms() / 1000)
 
 
 class Contender:
@@ -88,9 +96,8 @@ class Contender:
         return TimedOut(text, outcome_unknown=False)
 
     def cleanup_s(self) -> float:
-        """Return how long an ABORT or FINISH may take. After the deadline, that is only a short grace."""
-        left_s = (self.deadline_ms - self._shared.clock()) / 1000
-        return max(left_s, LATE_CLEANUP_S + self._shared.round_trip_bound_ms() / 1000)
+        """Return the timeout of an ABORT or FINISH."""
+        return cleanup_timeout_s(self._shared, self.deadline_ms)
 
     # --- in the process -----------------------------------------------------------------------------------------------
 

@@ -27,9 +27,10 @@ from operator import attrgetter
 from typing import Any, Final
 
 from zkv.client.transactions.contention.parking import Park, do_nothing
+from zkv.core.client.recent_delay import RecentDelay
 
 LAPSE_MS: Final = 1000.0
-"""How long a turn lasts unless it is renewed."""
+"""How long a turn lasts unless it is renewed, besides the allowance for slow replies."""
 COMMITTING: Final = object()
 """A key that each transaction across shards wants to read, and that has room for `CommitLimit.room` readers."""
 
@@ -113,8 +114,9 @@ class Ticket:
         return self.has_turn
 
     def renew(self, at_most_ms: float = inf) -> None:
-        """Let the turn last for `LAPSE_MS` from now, or for `at_most_ms` if that is shorter."""
-        self.lapses_ms = self._queues.clock() + min(at_most_ms, LAPSE_MS)
+        """Let the turn last for its usual time from now, or for `at_most_ms` if that is shorter."""
+        now_ms = self._queues.clock()
+        self.lapses_ms = now_ms + min(at_most_ms, LAPSE_MS + self._queues.delay.allowance_ms(now_ms))
         if at_most_ms < LAPSE_MS:
             self._queues.wake_successors(self)
 
@@ -159,9 +161,10 @@ class _Queue:
 class KeyQueues:
     """The turns and the waiting tickets of one connection. Threads may share it."""
 
-    def __init__(self, clock: Callable[[], float]) -> None:
-        """`clock` returns the time in milliseconds."""
+    def __init__(self, clock: Callable[[], float], delay: RecentDelay | None = None) -> None:
+        """`clock` returns the time in milliseconds. `delay` is that of the connection whose replies a turn awaits."""
         self.clock = clock
+        self.delay = delay or RecentDelay()
         self.commit_limit = CommitLimit()
         self._numbers = count()
         self._writers: dict[Hashable, Ticket] = {}
@@ -271,7 +274,7 @@ class KeyQueues:
                 self._queue(ticket, busy)
                 return False
         ticket.granted_ms = self.clock()
-        ticket.lapses_ms = ticket.granted_ms + LAPSE_MS
+        ticket.lapses_ms = ticket.granted_ms + LAPSE_MS + self.delay.allowance_ms(ticket.granted_ms)
         ticket.has_turn = True
         self._writers.update(dict.fromkeys(ticket.writes, ticket))
         for key in ticket.reads:

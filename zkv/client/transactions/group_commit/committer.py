@@ -7,7 +7,7 @@ from typing import Final
 
 from zkv.client.plans import Procedure
 from zkv.client.transactions.commit import TransactionAttempt
-from zkv.client.transactions.contention.contender import LATE_CLEANUP_S
+from zkv.client.transactions.contention.contender import cleanup_timeout_s
 from zkv.client.transactions.contention.shared import SharedState
 from zkv.client.transactions.footprint import Footprint
 from zkv.client.transactions.group_commit.groups import CommitGroup
@@ -126,5 +126,4 @@ class GroupCommitter:
 
     def _cleanup_s(self) -> float:
         """Return the timeout of an ABORT or FINISH, for which all members wait."""
-        left_s = (self.group.prepare_by_ms - self._shared.clock()) / 1000
-        return max(left_s, LATE_CLEANUP_S + self._shared.round_trip_bound_ms() / 1000)
+        return cleanup_timeout_s(self._shared, self.group.prepare_by_ms)

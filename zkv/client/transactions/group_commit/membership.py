@@ -83,7 +83,8 @@ class Membership:
             return None  # it cannot commit at all
         if left_ms < MIN_LEFT_MS or any(map(shared.is_silent, footprint.shares(contender.shards))):
             return None
-        prepare_ms = min(left_ms / 2, LAPSE_MS + PREPARE_ROUND_TRIPS * shared.round_trip_bound_ms())
+        trips_ms = PREPARE_ROUND_TRIPS * shared.round_trip_bound_ms() + shared.allowance_ms()
+        prepare_ms = min(left_ms / 2, LAPSE_MS + trips_ms)
         now_ms = shared.clock()
         return Member(footprint, ops, now_ms + prepare_ms, now_ms + left_ms, Flag(shared.clock))
 

@@ -26,6 +26,7 @@ from math import inf
 from typing import Final
 
 from zkv.core.keys import internal_key, split_internal
+from zkv.core.limits import ABANDONED_MS
 from zkv.core.node.entries.stored import version_of
 from zkv.core.node.storage.locks import OpenTransaction
 from zkv.core.node.transactions.resolve_routes import MAX_PARTICIPANTS, ResolveRoutes
@@ -37,7 +38,6 @@ from zkv.core.protocol.messages import APPLY, DISCARD, FINISHED, KEEP, QUERY, Re
 from zkv.core.protocol.steps import COMMITTED
 from zkv.core.protocol.wire import Malformed
 
-ABANDONED_MS: Final = 1000.0
 ABANDONED_ROUND_TRIPS: Final = 5
 """Added to `ABANDONED_MS` if nodes are far apart. Four round trips pass between a record's PREPARE and its COMMIT."""
 RETRY_MS: Final = 50.0
@@ -118,6 +118,12 @@ class Resolver:
     def _abandoned_after_ms(self) -> float:
         return ABANDONED_MS + ABANDONED_ROUND_TRIPS * self.state.settings.round_trip_ms
 
+    @property
+    def _first_retry_ms(self) -> float:
+        """The shortest interval between repetitions. On a slow machine, more of them would only delay the answers."""
+        streams = self.state.peers.outgoing.values()
+        return max(RETRY_MS, min((stream.round_trip.bound_ms for stream in streams), default=0.0))
+
     def _sweep(self) -> None:
         """Delete the records whose participants have all finished. One that is missed counts as abandoned later."""
         self._sweep_ms = inf
@@ -140,7 +146,7 @@ class Resolver:
         """Return how long a record or intent may stay unchanged before its primary acts."""
         # A client does not normally finish the participants, so the home soon repeats its report.
         if own.intent.state == COMMITTED and not own.is_finished:
-            return RETRY_MS + 2 * self.state.settings.round_trip_ms
+            return self._first_retry_ms + 2 * self.state.settings.round_trip_ms
         return self._abandoned_after_ms + own.grace_ms
 
     def _resolve_abandoned(self) -> float:
@@ -166,7 +172,7 @@ class Resolver:
         self._on_activity()  # also between retries, or the leases could have lapsed again by each of them
         # The retries slow down as the youngest abandoned transaction ages.
         overdue_ms = now_ms - max(abandoned_ms for abandoned_ms, _, _, _ in abandoned)
-        interval_ms = min(max(RETRY_MS, overdue_ms / 10), RETRY_MAX_MS)
+        interval_ms = min(max(self._first_retry_ms, overdue_ms / 10), RETRY_MAX_MS)
         is_due = now_ms >= self._retry_ms
         relays = None
         if is_due:

@@ -274,7 +274,7 @@ class StepExecutor:
         if is_home and step.version != present_version:
             raise Failed(wire.CONFLICT)  # a record that was deleted must never return
         creates_record = is_home and own is None
-        # Only a large transaction asks for a grace period.
+        # Only a transaction that is large or slow asks for a grace period.
         if step.grace_ms and not creates_record and self._must_give_way(key):
             raise Failed(wire.CONFLICT)
         locks = self._locks
