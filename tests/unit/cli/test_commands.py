@@ -21,7 +21,7 @@ from tests.support.wording import check_wording
 from tests.unit.cli.support import COMMANDS, command
 from tests.unit.values.samples import Color, Point, User
 from zkv.cli.common.client_context import ClientContext
-from zkv.cli.common.options import Command, select_settings, setting_options
+from zkv.cli.common.options import Command, select_settings, setting_options, to_failure
 from zkv.codecs import PickleCodec
 from zkv.core.settings import ClusterSettings, NodeConfig, settings_of
 from zkv.errors import NOT_LISTENING, LockLost, ShardUnavailable, TimedOut, TooLarge, UsageError, WrongType, unreachable
@@ -392,3 +392,14 @@ def test_short_command_imports_no_heavy_modules() -> None:
     code = "import sys, zkv.cli.client; from zkv.client.sync_client import Client; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
     assert heavy.isdisjoint(loaded)
+
+
+def test_error_names_a_setting_by_its_variable_but_leaves_an_ordinary_noun() -> None:
+    @click.command()
+    @click.option("--manager", envvar="ZKV_MANAGER")
+    def fail(manager: str) -> None:
+        for text in ("manager must be an endpoint", "the manager is waiting"):
+            click.echo(to_failure(UsageError(text)).message)
+
+    result = CliRunner().invoke(fail, env={"ZKV_MANAGER": "there"})
+    assert result.stdout.splitlines() == ["ZKV_MANAGER must be an endpoint", "the manager is waiting"]

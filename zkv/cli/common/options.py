@@ -214,9 +214,10 @@ def _describe_unreachable(error: ManagerUnreachable) -> str:
 
 
 # Matches what may be the name of a setting in an error message: any word with underscores, and other words before "is"
-# or "must", in a comparison or in backquotes. A word after a dash is already part of a flag.
+# or "must", in a comparison or in backquotes. A word after a dash is already part of a flag, and one after "the" is
+# an ordinary noun.
 _SETTING_NAME: Final = re.compile(
-    r"`[a-z_]+`|\b[a-z]+(?:_[a-z]+)+\b|(?<!-)\b(?!secret )[a-z]+(?= (?:is|must|[<>]=?) )|(?<=[<>]= )[a-z]+"
+    r"`[a-z_]+`|\b[a-z]+(?:_[a-z]+)+\b|(?<!-)(?<!the )\b(?!secret )[a-z]+(?= (?:is|must|[<>]=?) )|(?<=[<>]= )[a-z]+"
 )
 
 
