@@ -3,6 +3,8 @@
 `python launch/traces.py [NAME …]` runs the named traces, or all of them. They run one after another in one temporary
 home directory, so each trace resizes the cluster of the one before, and finds its keys. Each expectation is checked and
 printed as a comment. The exit status is 1 if a check fails. The expected time and the progress go to standard error.
+
+With `--spinners 24`, the traces run beside 24 processes that only use the processor, as on an overloaded machine.
 """
 
 from __future__ import annotations
@@ -16,8 +18,8 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
-from contextlib import closing
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -26,6 +28,9 @@ LAUNCH = "launch/launch.py"
 TIMEOUT_S = 300.0
 KEPT_SETTINGS = ("ZKV_DEAD_MS",)
 """On a busy machine, a higher value prevents failovers that a trace does not expect."""
+
+SPINNER = "import os, sys\nparent = int(sys.argv[1])\nwhile os.getppid() == parent: sum(range(10_000))"
+"""A program that keeps a processor busy until its parent has exited."""
 
 
 class Unexpected(Exception):
@@ -233,6 +238,17 @@ EXPECTED_S = {"one-node": 5, "five-nodes": 15, "three-nodes": 10, "seven-nodes-i
 """About how long each trace takes on two idle cores."""
 
 
+@contextmanager
+def spinning(count: int) -> Iterator[None]:
+    """Run `count` spinners. Each has its own session, so that Linux gives it as much time as a whole cluster."""
+    with ExitStack() as stack:
+        for _ in range(count):
+            spinner = subprocess.Popen([sys.executable, "-S", "-c", SPINNER, str(os.getpid())], start_new_session=True)
+            stack.callback(spinner.wait)
+            stack.callback(spinner.kill)
+        yield
+
+
 def play(shell: Shell, name: str) -> bool:
     """Run one trace, and return whether all its checks passed."""
     trace = TRACES[name]
@@ -250,13 +266,19 @@ def main() -> int:
     """Run the traces named on the command line, or all."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"which traces to run: {', '.join(TRACES)}")
-    names = parser.parse_args().names
+    parser.add_argument("--spinners", type=int, default=0, metavar="N", help="run beside N busy processes")
+    options = parser.parse_args()
+    names = options.names
     for name in names:
         if name not in TRACES:
             parser.error(f"unknown trace {name!r}: choose from {', '.join(TRACES)}")
     names = names or list(TRACES)
     print(f"This takes about {sum(EXPECTED_S[name] for name in names)} seconds on two idle cores.", file=sys.stderr)
-    with tempfile.TemporaryDirectory(prefix="zkv-trace-") as home, closing(Shell(home)) as shell:
+    with (
+        tempfile.TemporaryDirectory(prefix="zkv-trace-") as home,
+        closing(Shell(home)) as shell,
+        spinning(options.spinners),
+    ):
         for number, name in enumerate(names):
             if number:
                 print(flush=True)
