@@ -803,7 +803,8 @@ _CLUSTERS: Final = (
     ),
     Table(
         "### Starts and stops",
-        "",
+        "On Linux, the waits of the launcher and of commands [grow on a busy machine]"
+        "(../operating/deploy.md#busy-machines).",
         (
             Limit(
                 "a start without progress",

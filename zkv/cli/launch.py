@@ -17,6 +17,7 @@ from zkv.cli.commands.upgrade import upgrade
 from zkv.cli.common.launcher_context import (
     call_launcher,
     launcher_secret,
+    link_to_manager,
     process_table,
     resolve_run_dir,
     run_dir_option,
@@ -41,7 +42,7 @@ from zkv.text.render import as_json, counted
 _QUEUE_TIMEOUT_S: Final = 86_400.0
 """How long `add` waits for a machine."""
 _START_TIMEOUT_S: Final = 600.0
-"""How long `add` and `restart` wait for a node to listen, which can be slow on an overloaded machine."""
+"""How long `add` and `restart` wait for a node to listen, which includes the replay of its WAL."""
 _STOP_TIMEOUT_S: Final = 60.0
 
 EPILOG = """\
@@ -221,7 +222,6 @@ def _print_nodes(nodes: list[dict[str, Any]]) -> None:
 def _wait_for_rebalance(run_dir: Path | None, names: list[str], *, quiet: bool) -> dict[str, Any]:
     """Show how the nodes `names` receive their share of the shards, and return the status once nothing moves."""
     from zkv.cli.common.live import progress
-    from zkv.runtime.client.admin_link import AdminLink
     from zkv.runtime.client.admin_waits import poll_until_settled
     from zkv.text.cluster import target_copies
 
@@ -233,7 +233,7 @@ def _wait_for_rebalance(run_dir: Path | None, names: list[str], *, quiet: bool) 
     bar = nullcontext(lambda done, total: None) if quiet else progress(label, "replicas")
     total = 0
     try:
-        with AdminLink(manager, timeout_s=30.0, secret=launcher_secret(run_dir)) as link, bar as show:
+        with link_to_manager(run_dir, manager) as link, bar as show:
             for status in poll_until_settled(link, lambda: launched()["nodes"]):
                 share = {} if status["layout"] else target_copies(status)
                 held = {node["name"]: node["primaries"] + node["backups"] for node in status["nodes"]}
@@ -385,12 +385,11 @@ def kill(names: tuple[str, ...], signal_name: str, after_s: float, yes: bool, ru
 
 def _current_replicas(run_dir: Path | None) -> int | None:
     """Return the manager's number of replicas, or else the one with which the cluster was started."""
-    from zkv.runtime.client.admin_link import AdminLink
 
     record = resolve_run_dir(run_dir).read()
     manager = (record.get("manager") or {}).get("endpoint")
     if manager:
-        with suppress(ZkvError), AdminLink(manager, timeout_s=1.0, secret=launcher_secret(run_dir)) as link:
+        with suppress(ZkvError), link_to_manager(run_dir, manager, timeout_s=1.0) as link:
             return link.settings().replicas
     replicas: int | None = record.get("replicas")
     return replicas

@@ -26,8 +26,10 @@ from zkv._startup import own_process, quick_imports
 from zkv.errors import LaunchError
 from zkv.launcher.files.logfile import logger, logging_to
 from zkv.launcher.files.rundir import RunDir
-from zkv.launcher.processes import child_environment, python_command
+from zkv.launcher.processes import child_environment, python_command, wait_for_exit
 from zkv.launcher.spec import ClusterSpec
+from zkv.runtime.client.discovery import pids_in
+from zkv.runtime.deadlines import Deadline
 from zkv.runtime.parent_process import PARENT_PID_ENV
 from zkv.runtime.system import anonymous_file
 
@@ -43,6 +45,7 @@ class DetachedLauncher:
     """A launcher that runs as a child of this process."""
 
     process: subprocess.Popen[bytes]
+    run_dir: str
     status: dict[str, Any]
     """The status after the start, as `zkv launch status --json` prints it."""
 
@@ -55,11 +58,13 @@ class DetachedLauncher:
 
     def wait(self) -> None:
         """Wait for a launcher that has been told to stop, and kill it if it does not exit in time."""
-        try:
-            self.process.wait(_EXIT_TIMEOUT_S)
-        except subprocess.TimeoutExpired:
+        if not wait_for_exit(self.process, self.deadline(_EXIT_TIMEOUT_S)):
             self.process.kill()
             self.process.wait()
+
+    def deadline(self, limit_s: float) -> Deadline:
+        """Return the deadline of a wait for the launcher, which need not have recorded itself in its directory."""
+        return Deadline(limit_s, lambda: [self.process.pid, *pids_in(self.run_dir)])
 
 
 def start_in_background(
@@ -70,9 +75,9 @@ def start_in_background(
     """Start a launcher and return once every shard is served. Raises LaunchError, leaving nothing running."""
     with anonymous_file() as first_errors:
         process = _start_process(first_errors)
-        launcher = DetachedLauncher(process, {})
+        launcher = DetachedLauncher(process, spec.run_dir, {})
         try:
-            reply = _read_reply(process, spec, announce, on_progress)
+            reply = _read_reply(launcher, spec, announce, on_progress)
             if reply is None:
                 raise LaunchError(f"the launcher exited before it replied: {_reason(first_errors, spec)}")
         except BaseException:
@@ -115,11 +120,9 @@ def _reason(errors: IO[bytes], spec: ClusterSpec) -> str:
 
 
 def _read_reply(
-    process: subprocess.Popen[bytes],
-    spec: ClusterSpec,
-    announce: Callable[[str], None],
-    on_progress: Callable[[str], None],
+    launcher: DetachedLauncher, spec: ClusterSpec, announce: Callable[[str], None], on_progress: Callable[[str], None]
 ) -> dict[str, Any] | None:
+    process = launcher.process
     assert process.stdin is not None
     assert process.stdout is not None
     try:
@@ -128,14 +131,12 @@ def _read_reply(
     except BrokenPipeError:
         return None
     # Replaying stored data can take any time, even with a timeout. The launcher always replies eventually.
-    limit_s = None
     if spec.start_timeout_s is not None and not spec.data_dir:
-        limit_s = spec.start_timeout_s + _REPLY_GRACE_S
-    with selectors.DefaultSelector() as selector:  # select() fails for descriptors above 1023
-        selector.register(process.stdout, selectors.EVENT_READ)
-        readable = selector.select(limit_s)
-    if not readable:
-        return None
+        deadline = launcher.deadline(spec.start_timeout_s + _REPLY_GRACE_S)
+        with selectors.DefaultSelector() as selector:  # select() fails for descriptors above 1023
+            selector.register(process.stdout, selectors.EVENT_READ)
+            if not any(selector.select(wait_s) for wait_s in deadline.waits_s()):
+                return None
     for line in process.stdout:
         reply: dict[str, Any] = json.loads(line)
         if "says" in reply:

@@ -32,7 +32,6 @@ from zkv.launcher.services import with_password, with_token
 from zkv.launcher.spec import MANAGER, Autoscale, web_flags
 from zkv.runtime.client.discovery import own_run_dirs
 from zkv.runtime.client.isolation import allow
-from zkv.runtime.clock import now_ms
 from zkv.runtime.files.places import expand_home
 from zkv.runtime.partition_file import Partition
 from zkv.text.notebook import progress_bar, status_table, table
@@ -56,6 +55,8 @@ class LocalCluster:
 
     The constructor returns when every shard is served. The cluster stops on `close`, at the end of the `with` block,
     when the object is garbage-collected, or when this process exits.
+
+    On Linux, the timeouts of the methods do not count the time for which the cluster's processes wait for a processor.
 
     Attributes:
         manager: the manager's endpoint, which stays the same when the manager is restarted.
@@ -450,7 +451,7 @@ class LocalCluster:
         from zkv.runtime.client.admin_waits import POLL_S, poll_until_drained
 
         timeout_s = seconds(timeout_s)
-        deadline = now_ms() / 1000 + timeout_s
+        deadline = self._run_dir.deadline(timeout_s)
         self._disturbed = True
         with self._admin() as link, progress_bar(f"draining {name}") as show:
             boot = link.drain(name, force=force).get("boot")
@@ -458,10 +459,10 @@ class LocalCluster:
                 return
             for left in poll_until_drained(link, name, boot):
                 show(left)
-                if now_ms() / 1000 > deadline:
+                if deadline.has_passed():
                     raise TimedOut(f"{name} still holds {left} copies after {timeout_s:g} s", outcome_unknown=False)
         while any(node["name"] == name and node["up"] for node in self.status()["nodes"]):
-            if now_ms() / 1000 > deadline:
+            if deadline.has_passed():
                 raise TimedOut(f"{name} is drained but still running after {timeout_s:g} s", outcome_unknown=False)
             time.sleep(POLL_S)
 
@@ -546,7 +547,8 @@ class LocalCluster:
 
         if not self._finalizer.alive:
             raise LaunchError("this cluster has been closed")
-        return AdminLink(self.manager, timeout_s=timeout_s, secret=self.secret)  # the manager may be restarting
+        # The manager may be restarting, so its absence does not end a call early.
+        return AdminLink(self.manager, timeout_s=timeout_s, secret=self.secret, run_dir=self.run_dir)
 
     @contextmanager
     def _users(self) -> Iterator[UserAdmin]:
@@ -560,12 +562,12 @@ class LocalCluster:
     def _wait(self, timeout_s: float, *, healthy: bool) -> dict[str, Any]:
         from zkv.runtime.client.admin_waits import poll_until_settled
 
-        deadline = now_ms() / 1000 + timeout_s
+        deadline = self._run_dir.deadline(timeout_s)
         status: dict[str, Any] = {}
         with self._admin() as link, progress_bar("copying and moving replicas") as show:
             for status in poll_until_settled(link, self._processes, healthy=healthy):
                 show(status["short_shards"] + int(status["balance"]["copies"]))
-                if now_ms() / 1000 > deadline:
+                if deadline.has_passed():
                     moving = status["moving"]["shards"]
                     draining = ", ".join(status["draining"]) or "none"
                     what = f"shards moving: {moving}; nodes draining: {draining}"

@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from asyncio import Task, TimerHandle
 
+    from zkv.runtime.deadlines import Deadline
+
 __all__ = ["Loop"]
 
 _Callback = Callable[[], None]
@@ -55,6 +57,17 @@ class Loop:
     def call_later(self, delay_s: float, callback: _Callback) -> TimerHandle:
         """Call `callback` once, `delay_s` seconds from now."""
         return self._asyncio.call_later(delay_s, self.call_now, callback)
+
+    def call_at(self, deadline: Deadline, callback: _Callback) -> None:
+        """Call `callback` once, when `deadline` has passed."""
+
+        def check() -> None:
+            if deadline.has_passed():
+                callback()
+            else:
+                self.call_at(deadline, callback)
+
+        self.call_later(deadline.next_wait_s(), check)
 
     def post(self, callback: _Callback) -> None:
         """Schedule `callback` from any thread. Callbacks run in the order of posting. Does nothing after `close`."""

@@ -103,7 +103,7 @@ class Partitions:
         missing = {boot: name for boot, name in awaited.items() if boot in self._channels}
         pending = _PendingChange(reply, updated.number, missing)
         self._pending.append(pending)
-        self._loop.call_later(_CONFIRM_TIMEOUT_S, lambda: self._time_out(pending))
+        self._loop.call_at(self._run_dir.deadline(_CONFIRM_TIMEOUT_S), lambda: self._time_out(pending))
         self._notify_nodes()
         self._reply_to_confirmed()
 

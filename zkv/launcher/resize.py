@@ -50,12 +50,12 @@ class Resize:
         self._is_draining = False
         self._is_done = False
         self._progress: object = None
-        self._progress_s = time.monotonic()
         self._processes = [child for child in nodes.children() if child.up or surplus]
         """The processes that must not fail. A cluster may grow while a node is broken, but it must not shrink."""
 
     def begin(self) -> None:
         """Start the work."""
+        self._wait.record_progress(time.monotonic())
         self._poll()
         self._watch()
 
@@ -74,7 +74,7 @@ class Resize:
         progress = status["map_version"], status["moving"]["fill_bytes"]
         if progress != self._progress:
             self._progress = progress
-            self._progress_s = time.monotonic()
+            self._wait.record_progress(time.monotonic())
         self._on_status(status)
         failed = self._failed_nodes()
         if failed:
@@ -97,10 +97,9 @@ class Resize:
     def _watch(self) -> None:
         if self._is_loading and all(child.endpoint or not child.up for child in self._processes):
             self._is_loading = False
-            self._progress_s = time.monotonic()
-        limit_s = self._wait.limit_s(is_loading=self._is_loading)
-        if time.monotonic() - self._progress_s > limit_s:
-            self._finish(f"no shard has moved for {limit_s:.0f} s")
+            self._wait.record_progress(time.monotonic())
+        if self._wait.left_s(time.monotonic(), is_loading=self._is_loading) < 0:
+            self._finish(f"no shard has moved for {self._wait.limit_s(is_loading=self._is_loading):.0f} s")
         elif not self._is_done:
             self._call_later(_WATCHDOG_S, self._watch)
 

@@ -17,12 +17,13 @@ from zkv.launcher.files.logfile import last_line, logger
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
 from zkv.launcher.nodes import Nodes
-from zkv.launcher.processes import Process
+from zkv.launcher.processes import Process, pids_of
 from zkv.launcher.spec import MANAGER, ClusterSpec
+from zkv.runtime.deadlines import Deadline
 from zkv.runtime.parent_process import NOT_SAVED, SAVE_S
 from zkv.runtime.wal.node_directory import needs_rewrite
 
-# How long a child may take to exit after SIGTERM before it is killed. A busy machine can stall it for seconds.
+# How long a child may take to exit after SIGTERM before it is killed.
 _TERM_TIMEOUT_S: Final = 5.0
 # How long a stop waits for a manager's reply, and then for its exit. It may be paused or unreachable.
 _MANAGER_WAIT_S: Final = 2.0
@@ -78,7 +79,7 @@ class Shutdown:
         may_save = has_run and has_local_wals and self._spec.cluster_settings().on_loss != "reset"
         if may_save and any(manager.up for manager in self._managers()):
             self._cluster.manager_link.request(lambda link: link.map(), self._stop_saving_nodes, lambda _: None)
-            self._loop.call_later(_MANAGER_WAIT_S, lambda: self._stop_saving_nodes(None))
+            self._call_after(_MANAGER_WAIT_S, self._managers(), lambda: self._stop_saving_nodes(None))
         else:
             self._saving = []
             self._continue()
@@ -99,7 +100,11 @@ class Shutdown:
         """Ask a child to exit, and kill it if it takes too long. This may also be used while the cluster runs."""
         if child.up:
             child.terminate(number)
-            self._loop.call_later(_TERM_TIMEOUT_S + self._slack_s(), lambda: self._kill_unless_saving(child))
+            self._call_after(_TERM_TIMEOUT_S, [child], lambda: self._kill_unless_saving(child))
+
+    def _call_after(self, limit_s: float, awaited: Sequence[Process], callback: Callable[[], None]) -> None:
+        """Call `callback` when the `awaited` processes have had `limit_s` and the slack, apart from any starvation."""
+        self._loop.call_at(Deadline(limit_s + self._slack_s(), lambda: pids_of(awaited)), callback)
 
     def _stop_saving_nodes(self, shard_map: ShardMap | None) -> None:
         """Stop the nodes that must rewrite their WALs, and those whose rewrite the map does not show yet.
@@ -122,7 +127,7 @@ class Shutdown:
             return
         for manager in self._not_yet_asked(self._managers()):
             self.terminate(manager)
-            self._loop.call_later(_MANAGER_WAIT_S + self._slack_s(), self._stop_all_nodes)
+            self._call_after(_MANAGER_WAIT_S, [manager], self._stop_all_nodes)
         if not any(manager.up for manager in self._managers()):
             self._stop_all_nodes()
 

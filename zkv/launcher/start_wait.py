@@ -1,7 +1,8 @@
 """Decides how long a start waits: for as long as it makes progress, unless the user has given a timeout.
 
 Progress is a step that has not happened before, such as a process that listens or a node that joins. There are finitely
-many steps, so a process that keeps crashing does not prolong the wait.
+many steps, so a process that keeps crashing does not prolong the wait. The time for which a busy machine starves the
+processes does not count as time without progress (`zkv.runtime.deadlines`).
 """
 
 from __future__ import annotations
@@ -9,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 from math import inf
 from typing import Any, Final
+
+from zkv.runtime.deadlines import Pids, Starvation
 
 STALL_S: Final = 30.0
 """The least time without progress after which a start gives up."""
@@ -19,12 +22,17 @@ LOAD_S: Final = 600.0
 class StartWait:
     """The progress of one start. Times are seconds of `time.monotonic`."""
 
-    def __init__(self, now_s: float, timeout_s: float | None, *, is_resuming: bool, timers_s: float = 0.0) -> None:
-        """`timers_s` is how long the cluster's own timers may delay a step.
+    def __init__(
+        self, now_s: float, timeout_s: float | None, pids: Pids, *, is_resuming: bool, timers_s: float = 0.0
+    ) -> None:
+        """`pids` are the processes that start. `timers_s` is how long the cluster's own timers may delay a step.
 
         `timeout_s` counts from now, or, if the cluster resumes, from the time when a process last began to listen.
         """
         self.began_s = self._progress_s = now_s
+        self._pids = pids
+        self._starvation = Starvation(pids)
+        """Since the last progress."""
         self._timeout_s = timeout_s
         self._is_resuming = is_resuming
         self._timers_s = timers_s
@@ -52,12 +60,17 @@ class StartWait:
             self._record((node["state"], node["name"]), now_s)
         if status["health"] != "forming" and status["inactive_shards"] < self._inactive_shards:
             self._inactive_shards = status["inactive_shards"]
-            self._progress_s = now_s
+            self.record_progress(now_s)
+
+    def record_progress(self, now_s: float) -> None:
+        """Begin the time without progress again."""
+        self._progress_s = now_s
+        self._starvation = Starvation(self._pids)
 
     def _record(self, step: Hashable, now_s: float) -> None:
         if step not in self._steps:
             self._steps.add(step)
-            self._progress_s = now_s
+            self.record_progress(now_s)
 
     def limit_s(self, *, is_loading: bool) -> float:
         """Return the time allowed without progress. `is_loading` says whether some process does not listen yet."""
@@ -67,4 +80,5 @@ class StartWait:
 
     def left_s(self, now_s: float, *, is_loading: bool) -> float:
         """Return the time until the start gives up, if nothing happens."""
-        return self._progress_s + self.limit_s(is_loading=is_loading) - now_s
+        starved_s = self._starvation.longest_s() if self._timeout_s is None else 0.0
+        return self._progress_s + self.limit_s(is_loading=is_loading) + starved_s - now_s

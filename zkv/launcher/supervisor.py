@@ -48,7 +48,7 @@ from zkv.launcher.loop import Loop
 from zkv.launcher.nodes import Nodes
 from zkv.launcher.parent_watch import ParentWatch
 from zkv.launcher.partitions import Partitions
-from zkv.launcher.processes import Child, Process
+from zkv.launcher.processes import Child, Process, pids_of
 from zkv.launcher.shutdown import Shutdown
 from zkv.launcher.spec import BACKUP, DISK, MANAGER, RESIZE, WRITES, ClusterSpec, NodeTraits
 from zkv.launcher.start_wait import StartWait
@@ -62,6 +62,8 @@ __all__ = ["Phase", "Supervisor"]
 
 # Interval at which deleted or unwritten files are written again.
 _REPAIR_S: Final = 1.0
+# On slow machines, each stage of a stop gets up to this much more time.
+_SLACK_LIMIT_S: Final = 12.0
 
 Phase = Literal["starting", "running", "stopping"]
 
@@ -154,11 +156,14 @@ class Supervisor(ABC):
 
     def _new_wait(self) -> StartWait:
         """Return the wait for a start that begins now."""
-        return StartWait(time.monotonic(), self.spec.start_timeout_s, is_resuming=self.is_resuming)
+        return StartWait(time.monotonic(), self.spec.start_timeout_s, self._pids, is_resuming=self.is_resuming)
+
+    def _pids(self) -> list[int]:
+        return pids_of(self.children())
 
     def _slack_s(self) -> float:
-        """Return the further time that each stage of a stop may take."""
-        return 0.0
+        """Return the further time that each stage of a stop may take, because the start has shown a slow machine."""
+        return min(self._start_watch.wait.process_start_s, _SLACK_LIMIT_S)
 
     def _on_nodes_stopping(self) -> None:  # noqa: B027
         """Handle the last stage of a stop, in which all nodes have been asked to exit. This is called repeatedly."""
@@ -221,7 +226,9 @@ class Supervisor(ABC):
             control = ControlServer(self._loop, self.run_dir, lambda request, reply: handle(self, request, reply))
             self._start_processes(previous)
             self._files.write_changes()
-            manager_link = ManagerRequests(secret=self.spec.secret_file, post=self._loop.post, on_error=logger.warning)
+            manager_link = ManagerRequests(
+                secret=self.spec.secret_file, run_dir=self.spec.run_dir, post=self._loop.post, on_error=logger.warning
+            )
             self.manager_link = manager_link
             import_now(FOR_LAUNCHERS)
             self._start_watch.poll_readiness()
@@ -329,7 +336,6 @@ class Supervisor(ABC):
         self._min_in_sync = status.get("min_in_sync", 1)
         self._replicas = status.get("replicas", self._replicas)
         self._warn_of_disks(status)
-        logger.info("every shard is served")
         self._enter_running()
 
     def _warn_of_disks(self, status: dict[str, Any]) -> None:
@@ -348,6 +354,10 @@ class Supervisor(ABC):
         if self.is_resuming and logs.without_data.issuperset(self._previous_nodes):
             self._fail_without_data()
             return
+        if self.lacks_data:
+            logger.error("the data of some shards is missing")
+        else:
+            logger.info("every shard is served")
         self.phase = "running"
         self._has_run = True
         self._files.write_now()
@@ -421,7 +431,6 @@ class Supervisor(ABC):
             self._fail_without_data()
         elif self.is_resuming:  # the other shards are usable, and only a running manager can report what is missing
             self._start_watch.lacks_data = True
-            logger.error("the data of some shards is missing")
             self._enter_running()
         else:
             lines = [last_line(self.run_dir.log(manager.name)) for manager in self._managers()[:1]]

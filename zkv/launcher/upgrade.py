@@ -21,7 +21,6 @@ from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.spec import BACKUP, MANAGER
 from zkv.runtime.client.admin_link import AdminLink, AdminRefused
 from zkv.runtime.client.admin_waits import POLL_S, poll_until_settled
-from zkv.runtime.clock import now_ms
 from zkv.runtime.files.atomic import write_atomically
 
 T = TypeVar("T")
@@ -200,22 +199,22 @@ class RollingUpgrade:
 
     def _await_health(self) -> Row:
         """Return the status once the cluster is healthy and no shard is moving."""
-        deadline_ms = now_ms() + 1000 * self._timeout_s
+        deadline = self._run_dir.deadline(self._timeout_s)
         for status in poll_until_settled(self._link, lambda: self._launcher_status()["nodes"], healthy=True):
             # Before the first restart, these states will not resolve themselves. Later, a node is about to rejoin.
             health = health_apart_from_memory(status)
             is_untouched = not self.restarted and not self.current
             is_starting = shown_health(status) == "starting"
             is_stuck = is_untouched and health in ("degraded", "unavailable") and not is_starting
-            if is_stuck or now_ms() >= deadline_ms:
+            if is_stuck or deadline.has_passed():
                 waited = "" if is_stuck else f" and has not settled within {self._timeout_s:g} s"
                 raise LaunchError(f"the cluster is {shown_health(status)}{waited}; `zkv status` shows why")
         return status
 
     def _wait(self, what: str, condition: Callable[[], T | None], timeout_s: float | None = None) -> T:
         timeout_s = self._timeout_s if timeout_s is None else timeout_s
-        deadline_ms = now_ms() + 1000 * timeout_s
-        while now_ms() < deadline_ms:
+        deadline = self._run_dir.deadline(timeout_s)
+        while not deadline.has_passed():
             with suppress(ManagerUnreachable):
                 result = condition()
                 if result:

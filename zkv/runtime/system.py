@@ -300,6 +300,18 @@ def start_time_of(pid: int) -> str | None:
     return fields[19].decode()
 
 
+def run_delays_s(pid: int) -> dict[int, float]:
+    """Return how long each thread of a process has waited for a processor so far, by thread id; {} if unknown."""
+    delays_s = {}
+    with suppress(OSError):
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            # The fields are the nanoseconds on a processor, those in its queue, and the number of turns.
+            fields = (_read_proc(f"{pid}/task/{thread}/schedstat") or "").split()
+            if len(fields) >= 2:
+                delays_s[int(thread)] = int(fields[1]) / 1e9
+    return delays_s
+
+
 def ancestors() -> Iterator[tuple[int, str]]:
     """Yield the pid and start time of this process's parent, then of its parent, and so on. Nothing without /proc."""
     pid = os.getppid()

@@ -30,7 +30,7 @@ def test_start_that_serves_nothing_gives_up(tmp_path, monkeypatch, timeout_s, is
     launcher = create_supervisor(
         ClusterSpec(str(tmp_path), 1, 1, start_timeout_s=timeout_s), on_ready=Mock(), say=Mock()
     )
-    node = SimpleNamespace(name="server1", up=True, start_requested=True, endpoint=None, pid=None)
+    node = SimpleNamespace(name="server1", up=True, start_requested=True, endpoint=None, pid=None, start_time=None)
     launcher.nodes = Mock(children=lambda: [node])
     launcher._fail = launcher._fail_without_data = Mock()
     launcher._previous_nodes = {"server1": NodeTraits()} if is_resuming else {}
@@ -49,7 +49,7 @@ def test_start_that_serves_nothing_gives_up(tmp_path, monkeypatch, timeout_s, is
 
 
 def test_only_new_steps_are_progress():
-    wait = StartWait(0, None, is_resuming=False)
+    wait = StartWait(0, None, list, is_resuming=False)
     steps = [("up", 8, 0), ("up", 4, 0), ("dead", 8, 0), ("up", 4, 1), ("dead", 8, 2), ("up", 3, 0)]
     for now_s, (state, inactive, stalled_s) in enumerate(steps):
         nodes = [{"name": "server1", "state": state}]

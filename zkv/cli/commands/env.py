@@ -11,6 +11,7 @@ from zkv.cli.common.launcher_context import (
     call_launcher,
     export_lines,
     launcher_secret,
+    link_to_manager,
     resolve_run_dir,
     run_dir_option,
 )
@@ -94,11 +95,10 @@ def _gateway_secret(manager: str, user: str | None, run_dir: Path | None) -> str
 
 def _write_user_secret(manager: str, name: str, run_dir: Path | None) -> str:
     """Write the current secret of a user to the run directory, and return the file's path."""
-    from zkv.runtime.client.admin_link import AdminLink
     from zkv.runtime.client.admin_users import UserAdmin
     from zkv.runtime.transport.secret import write_secrets
 
-    with AdminLink(manager, timeout_s=30.0, secret=launcher_secret(run_dir)) as link:
+    with link_to_manager(run_dir, manager) as link:
         users = UserAdmin(link)
         secrets = users.secrets_of(users.find(name))
     file = resolve_run_dir(run_dir).user_secret(name)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -146,10 +145,10 @@ def _wait_for_nodes(link: AdminLink, timeout_s: float) -> Sequence[NodeStatus]:
     """Return the nodes that are up, once they have applied the manager's settings. Raises TimedOut."""
     from zkv.runtime.client.admin_waits import poll_until_settings_apply
 
-    deadline_s = time.monotonic() + timeout_s
+    deadline = link.deadline(timeout_s)
     for nodes in poll_until_settings_apply(link):
         late = [node["name"] for node in nodes if not node["has_settings"]]
-        if late and time.monotonic() > deadline_s:
+        if late and deadline.has_passed():
             raise TimedOut(
                 f"the manager has stored the settings, but {', '.join(late)} did not apply them within {timeout_s:g} s"
             )

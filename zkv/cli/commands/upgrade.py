@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from zkv import __version__
-from zkv.cli.common.launcher_context import call_launcher, launcher_secret, resolve_run_dir, run_dir_option
+from zkv.cli.common.launcher_context import call_launcher, link_to_manager, resolve_run_dir, run_dir_option
 from zkv.cli.common.options import EXIT_UNAVAILABLE, Command, CommandFailure
 from zkv.cli.common.output import echo
 from zkv.cli.common.signals import exit_on_signal
@@ -46,10 +46,9 @@ def upgrade(force: bool, timeout_s: float, json_: bool, run_dir: Path | None) ->
     The processes are restarted one at a time with the installed version of zkv, while the cluster keeps serving.
     """
     from zkv.launcher.upgrade import RollingUpgrade
-    from zkv.runtime.client.admin_link import AdminLink
 
     manager = call_launcher(run_dir, do="status")["status"]["manager"]["endpoint"]
-    with AdminLink(manager, timeout_s=30.0, secret=launcher_secret(run_dir)) as link:
+    with link_to_manager(run_dir, manager) as link:
         rolling = RollingUpgrade(
             resolve_run_dir(run_dir), link, timeout_s=timeout_s, announce=(lambda _: None) if json_ else echo
         )

@@ -18,7 +18,6 @@ from zkv.core.dates import TimeAndDate, is_notable
 from zkv.core.locations import checked_namespace
 from zkv.core.text import one_line
 from zkv.errors import UsageError
-from zkv.runtime.clock import now_s
 from zkv.runtime.system import wall_us
 from zkv.text.dates import describe_saved_offset
 from zkv.text.render import counted
@@ -84,8 +83,8 @@ def manager_link(manager: str, timeout_s: float) -> AdminLink:
 
 def read_time(link: AdminLink, wait_s: float) -> TimeAndDate:
     """Return cluster time and this machine's date. The former is 0 if the manager does not learn it within `wait_s`."""
-    deadline_s = now_s() + wait_s
-    while not (cluster_ms := link.cluster_ms()) and now_s() < deadline_s:
+    deadline = link.deadline(wait_s)
+    while not (cluster_ms := link.cluster_ms()) and not deadline.has_passed():
         time.sleep(TIME_POLL_S)
     return TimeAndDate(cluster_ms, wall_us() // 1000)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -15,6 +15,9 @@ from zkv.errors import LaunchError
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.spec import BACKUP, MANAGER
 from zkv.runtime.client.discovery import check_run_dir, default_run_dir
+
+if TYPE_CHECKING:
+    from zkv.runtime.client.admin_link import AdminLink
 
 
 def run_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -47,6 +50,13 @@ def resolve_run_dir(run_dir: Path | None) -> RunDir:
 def launcher_secret(run_dir: Path | None) -> str:
     """Return the path of the secret file of the launcher's cluster, or "" if it has none."""
     return str(resolve_run_dir(run_dir).read().get("secret", ""))
+
+
+def link_to_manager(run_dir: Path | None, manager: str, timeout_s: float = 30.0) -> AdminLink:
+    """Return a link to the `manager` of the launcher's cluster."""
+    from zkv.runtime.client.admin_link import AdminLink
+
+    return AdminLink(manager, timeout_s=timeout_s, secret=launcher_secret(run_dir), run_dir=run_dir)
 
 
 def call_launcher(

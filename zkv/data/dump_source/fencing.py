@@ -13,7 +13,6 @@ from zkv.core.epochs import epoch_after_backup
 from zkv.core.shardmap import ShardMap
 from zkv.data.format.summary import DumpSummary
 from zkv.errors import Unavailable
-from zkv.runtime.clock import now_s
 
 if TYPE_CHECKING:
     from zkv.runtime.client.admin_link import AdminLink
@@ -36,7 +35,7 @@ def raise_epochs(
     `moves_keys` says that the keys go to another namespace, and so to other shards even in the same cluster.
     """
     shard_map = link.map()
-    deadline_s = now_s() + timeout_s
+    deadline = link.deadline(timeout_s)
     if needs_new_epochs(contents, shard_map):
         epoch = epoch_after_backup(max(contents.epochs, default=0), cluster_ms)
     elif moves_keys:
@@ -44,6 +43,6 @@ def raise_epochs(
     else:
         return
     while link.ask("raise-epochs", epoch=epoch)["behind"]:
-        if now_s() >= deadline_s:
+        if deadline.has_passed():
             raise Unavailable(f"the manager has not changed the shard map in {timeout_s:g} s: check `zkv status`")
         time.sleep(POLL_S)

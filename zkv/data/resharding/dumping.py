@@ -56,7 +56,7 @@ def dump_cluster(
     settings = replace(old, **{"nodes": nodes, **changes})
     room.check_disk(directory, status, wal_copies)
 
-    anchor = Anchor(wait_for(link.cluster_ms, "the cluster time", timeout_s), wall_us() // 1000)
+    anchor = Anchor(wait_for(link, link.cluster_ms, "the cluster time", timeout_s), wall_us() // 1000)
     stage = Stage(say, "dumping the old cluster")
     with AtomicFile(directory / DUMP_FILE, leaves_room=True) as file:
         done = dump(
@@ -102,9 +102,9 @@ def _wait_until_whole(link: AdminLink, timeout_s: float) -> dict[str, Any]:
             raise UsageError("some shards are lost or withheld, so their keys cannot be copied: see `zkv status`")
         return not status["inactive_shards"]
 
-    wait_for(is_served, "all shards to be served", timeout_s)
-    wait_for(lambda: link.ask("users-progress")["is_decided"], "the nodes' users", timeout_s)
-    wait_for(lambda: link.ask("namespaces-progress")["is_decided"], "the nodes' quotas", timeout_s)
+    wait_for(link, is_served, "all shards to be served", timeout_s)
+    wait_for(link, lambda: link.ask("users-progress")["is_decided"], "the nodes' users", timeout_s)
+    wait_for(link, lambda: link.ask("namespaces-progress")["is_decided"], "the nodes' quotas", timeout_s)
     return link.status()
 
 

@@ -43,10 +43,10 @@ def load_cluster(
     _wait_until_healthy(link, timeout_s)
     room.check_memory(link.status(), manifest, own_limits, is_loaded=False)
     # No version or fencing token of the old cluster may recur, so this precedes the first write.
-    wait_for(lambda: not link.ask("raise-epochs", epoch=manifest.epoch)["behind"], "new epochs", timeout_s)
+    wait_for(link, lambda: not link.ask("raise-epochs", epoch=manifest.epoch)["behind"], "new epochs", timeout_s)
     _wait_until_healthy(link, timeout_s)
 
-    now_ms = ClusterTime(wait_for(link.cluster_ms, "the cluster time", timeout_s)).now_ms
+    now_ms = ClusterTime(wait_for(link, link.cluster_ms, "the cluster time", timeout_s)).now_ms
     stage = Stage(say, f"loading {counted(manifest.keys, 'key')} into the new cluster")
     with (directory / DUMP_FILE).open("rb") as file:
         loaded = load(kv, ExactCopy(file, now_ms), show=stage.show)
@@ -70,7 +70,7 @@ def _wait_until_healthy(link: AdminLink, timeout_s: float) -> None:
                 raise ZkvError(f"the disk of the new {node['name']} is nearly full or has failed")
         return health_apart_from_memory(status) == "healthy" and not status["inactive_shards"]
 
-    wait_for(is_healthy, "the new cluster to be healthy", timeout_s)
+    wait_for(link, is_healthy, "the new cluster to be healthy", timeout_s)
 
 
 def _verify(kv: Client, link: AdminLink, directory: Path, say: Say, timeout_s: float) -> None:
@@ -79,7 +79,7 @@ def _verify(kv: Client, link: AdminLink, directory: Path, say: Say, timeout_s: f
     with AtomicFile(directory / _SECOND_DUMP, leaves_room=True) as file:
         dump(kv, file, show=lambda at: stage.show(at.bytes, "bytes"))
         file.commit()
-    now_ms = wait_for(link.cluster_ms, "the cluster time", timeout_s)
+    now_ms = wait_for(link, link.cluster_ms, "the cluster time", timeout_s)
     stage = Stage(say, "comparing the two clusters")
     what = find_difference(directory / DUMP_FILE, file.path, now_ms, round(1000 * timeout_s), stage.show)
     if what:

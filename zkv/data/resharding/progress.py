@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from zkv.errors import Unavailable
-from zkv.runtime.client.admin_link import with_retries
+from zkv.runtime.client.admin_link import AdminLink, with_retries
 from zkv.runtime.clock import now_s
 
 T = TypeVar("T")
@@ -33,11 +33,11 @@ class Stage:
             self._say(f"{self._title}: {count:,} {unit} so far")
 
 
-def wait_for(ask: Callable[[], T], what: str, timeout_s: float) -> T:
-    """Return the first result of `ask` that is true. Raises Unavailable."""
-    deadline_s = now_s() + timeout_s
+def wait_for(link: AdminLink, ask: Callable[[], T], what: str, timeout_s: float) -> T:
+    """Return the first result of `ask` that is true, which depends on the cluster of `link`. Raises Unavailable."""
+    deadline = link.deadline(timeout_s)
     while not (result := with_retries(ask)):
-        if now_s() >= deadline_s:
+        if deadline.has_passed():
             raise Unavailable(f"waited {timeout_s:g} s in vain for {what}")
         time.sleep(_POLL_S)
     return result

@@ -23,6 +23,7 @@ from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
 from zkv.migrations.run_directories import launcher_release
 from zkv.runtime.client.discovery import address_of, default_run_dir
+from zkv.runtime.deadlines import Deadline
 
 if TYPE_CHECKING:  # short commands import this module, and asyncio is slow to import
     from asyncio import StreamReader, StreamWriter, Task
@@ -134,14 +135,24 @@ def check_launcher_release(run_dir: RunDir) -> None:
         )
 
 
+def _await_reply(connection: socket.socket, deadline: Deadline) -> None:
+    """Return when the reply begins or the connection is closed. Raises TimeoutError, or another OSError."""
+    for wait_s in deadline.waits_s():
+        connection.settimeout(wait_s)
+        with suppress(TimeoutError):
+            connection.recv(1, socket.MSG_PEEK)
+            return
+    raise TimeoutError
+
+
 def call(
     run_dir: RunDir, request: dict[str, Any], *, timeout_s: float = 15.0, until_gone: bool = False
 ) -> dict[str, Any]:
     """Send a request to the launcher of `run_dir` and return its reply.
 
     With `until_gone`, return only when the launcher is exiting. Raises NotRunning if there is no launcher, and
-    LaunchError if it replies with an error or does not reply within `timeout_s` seconds. A request that starts a
-    process also raises like `check_launcher_release`.
+    LaunchError if it replies with an error or does not reply within `timeout_s`, as a `Deadline`. A request that
+    starts a process also raises like `check_launcher_release`.
     """
     if run_dir.is_copy:  # a copy made with hard links even shares the socket of its original
         raise NotRunning(
@@ -156,6 +167,8 @@ def call(
             with address_of(str(run_dir.socket)) as address:
                 connection.connect(address)
             connection.sendall(json.dumps(request).encode() + b"\n")
+            _await_reply(connection, run_dir.deadline(timeout_s))
+            connection.settimeout(timeout_s)
             with connection.makefile("rb") as lines:
                 line = lines.readline()
                 if until_gone and line:

@@ -38,10 +38,16 @@ class ManagerRequests:
     """A queue of requests to the manager. Call it from the launcher's loop; only `close` blocks."""
 
     def __init__(
-        self, *, post: Callable[[Callable[[], None]], None], on_error: Callable[[str], None], secret: str = ""
+        self,
+        *,
+        post: Callable[[Callable[[], None]], None],
+        on_error: Callable[[str], None],
+        secret: str = "",
+        run_dir: str | None = None,
     ) -> None:
         """`post(callback)` must run `callback` in the loop. `on_error(message)` is called from the thread."""
         self._secret = secret
+        self._run_dir = run_dir
         self._post = post
         self._on_error = on_error
         self._changed = threading.Condition()
@@ -100,7 +106,9 @@ class ManagerRequests:
                 if generation != link_generation or link is None:
                     # Open a new connection for a new manager. The old one would also reconnect, but later.
                     if link is None:
-                        link = AdminLink(endpoint, timeout_s=_ATTEMPT_TIMEOUT_S, secret=self._secret)
+                        link = AdminLink(
+                            endpoint, timeout_s=_ATTEMPT_TIMEOUT_S, secret=self._secret, run_dir=self._run_dir
+                        )
                     else:
                         link.close()
                         link.connect(endpoint)

@@ -34,8 +34,8 @@ from zkv.errors import LaunchError, SettingError
 from zkv.launcher.files.dir_lock import DirectoryLock
 from zkv.launcher.files.privacy import RUN_ENTRIES, make_private
 from zkv.launcher.processes import works_in
-from zkv.runtime.client.discovery import CLUSTER_FILE, CONTROL_SOCKET, address_of, default_run_dir
-from zkv.runtime.clock import now_ms
+from zkv.runtime.client.discovery import CLUSTER_FILE, CONTROL_SOCKET, address_of, default_run_dir, pids_in
+from zkv.runtime.deadlines import Deadline
 from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, write_atomically
 from zkv.runtime.files.format_version import check_version
 from zkv.runtime.files.origin import is_copied_cluster
@@ -181,6 +181,10 @@ class RunDir:
         """Replace `cuts.json`. Raises OSError."""
         write_atomically(self.partitions_file, text, sync=False)
 
+    def deadline(self, limit_s: float) -> Deadline:
+        """Return the deadline of a wait for the launcher and its processes, which begins now."""
+        return Deadline(limit_s, lambda: pids_in(self.path))
+
     def read(self) -> dict[str, Any]:
         """Return the content of `cluster.json`; an empty dict if there is none, or it was copied from elsewhere.
 
@@ -230,10 +234,10 @@ class RunDir:
                 start_time = entry["start_time"]
                 if works_in(pid, self.path) and signal_process(pid, start_time, signal.SIGKILL):
                     killed.append((pid, start_time))
-        deadline_ms = now_ms() + 1000 * _SWEEP_TIMEOUT_S
+        deadline = Deadline(_SWEEP_TIMEOUT_S, lambda: [pid for pid, _ in killed])
         for pid, start_time in killed:
             # They are not children of this process, so poll instead of calling wait.
-            while start_time_of(pid) == start_time and now_ms() < deadline_ms:
+            while start_time_of(pid) == start_time and not deadline.has_passed():
                 time.sleep(0.002)
 
     def _clear(self, *, logs: bool) -> None:

@@ -54,8 +54,6 @@ MISSED_PINGS_LIMIT: Final = 20
 """An agent that has missed more than this many pings counts as unresponsive, unless the machines are slow."""
 STOP_TIMEOUT_S: Final = 5.0
 """How long a stop waits for machines that do not respond."""
-SLACK_LIMIT_S: Final = 12.0
-"""On slow machines, each of the two stages of a stop gets up to this much more time."""
 
 
 class RemoteSupervisor(Supervisor):
@@ -187,10 +185,9 @@ class RemoteSupervisor(Supervisor):
         last = previous_cluster(str(self._data_dir)) if self.is_resuming else None
         last_ms = last["settings"].get("dead_ms", 0) if last else 0
         timers_s = 3 * max(self._dead_s, last_ms / 1000)
-        return StartWait(time.monotonic(), self.spec.start_timeout_s, is_resuming=self.is_resuming, timers_s=timers_s)
-
-    def _slack_s(self) -> float:
-        return min(self._start_watch.wait.process_start_s, SLACK_LIMIT_S)
+        return StartWait(
+            time.monotonic(), self.spec.start_timeout_s, self._pids, is_resuming=self.is_resuming, timers_s=timers_s
+        )
 
     def _enter_running(self) -> None:
         super()._enter_running()

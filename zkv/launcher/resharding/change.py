@@ -146,7 +146,7 @@ def _serving(spec: ClusterSpec) -> Iterator[tuple[Client, AdminLink]]:
         manager = launcher.status["manager"]["endpoint"]
         timeout_s = min(_TIMEOUT_S, spec.cluster_settings().timeout_limit_ms / 1000)
         with (
-            AdminLink(manager, _TIMEOUT_S, absent_s=1, secret=spec.secret) as link,
+            AdminLink(manager, _TIMEOUT_S, absent_s=1, secret=spec.secret, run_dir=spec.run_dir) as link,
             Client(manager, secret=spec.secret, timeout_s=timeout_s, ack="all") as kv,
         ):
             yield kv, link

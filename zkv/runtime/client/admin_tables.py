@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from zkv.errors import AccessDenied, Unavailable, ZkvError
 from zkv.runtime.client.admin_link import AdminLink, AdminRefused, with_retries
-from zkv.runtime.clock import now_s
 
 POLL_S: Final = 0.02
 CONFIRM_S: Final = 10.0
@@ -64,9 +63,9 @@ class TableAdmin:
 
     def _wait_until(self, condition: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
         """Return the manager's report on the table, once it meets `condition` or the time is up."""
-        until_s = now_s() + self._timeout_s
+        deadline = self._link.deadline(self._timeout_s)
         while True:
             progress = with_retries(lambda: self._link.ask(self.progress_verb))
-            if condition(progress) or now_s() >= until_s:
+            if condition(progress) or deadline.has_passed():
                 return progress
             time.sleep(POLL_S)

@@ -53,6 +53,7 @@ __all__ = [
     "local_nodes",
     "local_secret",
     "own_run_dirs",
+    "pids_in",
 ]
 
 CLUSTER_FILE: Final = "cluster.json"
@@ -254,6 +255,25 @@ def local_nodes(managers: str) -> list[str]:
     if not _is_same_cluster(managers, _manager_in(run_dir) or ""):
         return []
     return _nodes_in(run_dir)[:LOCAL_NODES_ASKED]
+
+
+def pids_in(run_dir: str | os.PathLike[str], *, managers: str = "", with_nodes: bool = True) -> list[int]:
+    """Return the pids of the launcher of a run directory, and of its manager and its nodes on this machine.
+
+    If `managers` is given and names another cluster, the result is empty.
+    """
+    try:
+        with open(os.path.join(run_dir, CLUSTER_FILE), "rb") as file:
+            cluster = json.load(file)
+        if managers and not _is_same_cluster(managers, cluster["manager"]["endpoint"]):
+            return []
+        processes = [cluster["supervisor"], cluster["manager"]]
+        if with_nodes:
+            processes += cluster["nodes"]
+        # Only a process that runs on this machine has a start time.
+        return [int(process["pid"]) for process in processes if process and process["start_time"]]
+    except (OSError, ValueError, TypeError, KeyError, AttributeError):
+        return []
 
 
 def _is_node_in(run_dir: str, endpoints: str) -> bool:

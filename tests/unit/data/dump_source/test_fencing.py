@@ -6,6 +6,7 @@ import pytest
 
 from zkv.data.dump_source import fencing
 from zkv.errors import Unavailable
+from zkv.runtime import deadlines
 
 CLUSTER = 7
 EPOCHS = [10_000, 50_000]
@@ -19,6 +20,9 @@ class Link:
 
     def map(self):
         return SimpleNamespace(cluster=CLUSTER, shards=[SimpleNamespace(epoch=epoch) for epoch in EPOCHS])
+
+    def deadline(self, limit_s):
+        return deadlines.Deadline(limit_s, list)
 
     def ask(self, _, epoch):
         self.asked.append(epoch)
@@ -44,7 +48,7 @@ def test_all_shards_are_raised_above_the_highest_dumped_epoch(dumped_epochs, opt
 def test_load_waits_for_the_new_epochs_and_fails_without_them(monkeypatch):
     pauses_s = []
     monkeypatch.setattr(fencing, "time", SimpleNamespace(sleep=pauses_s.append))
-    monkeypatch.setattr(fencing, "now_s", lambda: sum(pauses_s))
+    monkeypatch.setattr(deadlines, "now_s", lambda: sum(pauses_s))
     assert len(requested_epochs(Link(delays=2), EPOCHS, moves_keys=True)) == 3
     with pytest.raises(Unavailable):
         requested_epochs(Link(delays=10_000), EPOCHS, moves_keys=True)
