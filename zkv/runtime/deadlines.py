@@ -33,7 +33,7 @@ class Starvation:
         self._longest_s = 0.0
 
     def longest_s(self) -> float:
-        """Return the longest starvation of any thread so far. Call this about every `SAMPLE_S`, or more often."""
+        """Return the longest starvation of any thread so far. A thread counts from the first call that sees it."""
         if now_s() - self._sampled_s >= SAMPLE_S:
             self._sampled_s = now_s()
             for pid in self._pids():

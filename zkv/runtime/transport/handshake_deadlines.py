@@ -2,15 +2,20 @@
 
 ZeroMQ's own limit is fixed when a socket binds or connects, which a process must do before it can learn the timers.
 All sockets therefore have the longest limit, and only a listener that knows the timers enforces a shorter one.
+
+The listener's own starvation does not count (`zkv.runtime.deadlines`). It must approve each peer, and on a busy machine
+it would otherwise close connections that are only waiting for it.
 """
 
 from __future__ import annotations
 
+import os
 from collections import OrderedDict
 from collections.abc import Callable
 
 from zkv.core.derived_timers import HANDSHAKE_MAX_MS, handshake_ms
 from zkv.core.settings import ClusterSettings
+from zkv.runtime.deadlines import Starvation
 
 
 class HandshakeDeadlines:
@@ -20,7 +25,8 @@ class HandshakeDeadlines:
         self._close_if_unfinished = close_if_unfinished
         self._limit_ms = HANDSHAKE_MAX_MS
         self._accepted_ms: OrderedDict[int, float] = OrderedDict()
-        """By descriptor, oldest first."""
+        """By descriptor, oldest first. The times are those of `_unstarved_ms`."""
+        self._starvation = Starvation(lambda: [os.getpid()])
 
     def use_timers(self, settings: ClusterSettings) -> None:
         """Apply the cluster's timers, also to the handshakes that have begun."""
@@ -28,12 +34,16 @@ class HandshakeDeadlines:
 
     def begin(self, descriptor: int, now_ms: float) -> None:
         """Record a new connection, which replaces any earlier one with that descriptor."""
-        self._accepted_ms[descriptor] = now_ms
+        self._accepted_ms[descriptor] = self._unstarved_ms(now_ms)
         self._accepted_ms.move_to_end(descriptor)
 
     def expire(self, now_ms: float, most: int) -> None:
         """Check up to `most` connections whose time is over."""
         for _ in range(min(most, len(self._accepted_ms))):
-            if now_ms - next(iter(self._accepted_ms.values())) < self._limit_ms:
+            if self._unstarved_ms(now_ms) - next(iter(self._accepted_ms.values())) < self._limit_ms:
                 return
             self._close_if_unfinished(self._accepted_ms.popitem(last=False)[0])
+
+    def _unstarved_ms(self, now_ms: float) -> float:
+        """Return the time on a clock that stands still while this process waits for a processor."""
+        return now_ms - 1000 * self._starvation.longest_s()

@@ -1,5 +1,6 @@
 """The time for a handshake, on real sockets and with a given clock."""
 
+import os
 import select
 import socket
 import sys
@@ -9,12 +10,18 @@ import pytest
 import zmq
 
 from tests.process.support import WAIT_S, eventually, succeed
-from zkv.core.derived_timers import HANDSHAKE_MAX_MS
+from tests.support.busy_machine import BusyMachine
+from zkv.core.derived_timers import HANDSHAKE_MAX_MS, HANDSHAKE_MS
 from zkv.core.protocol.access import Rejections
 from zkv.core.settings import ClusterSettings, NodeConfig, split_endpoint
 from zkv.runtime.transport import sockets
 from zkv.runtime.transport.auth import CHECK_MS, Listeners
 from zkv.runtime.transport.handshake_deadlines import HandshakeDeadlines
+
+
+@pytest.fixture(autouse=True)
+def machine(monkeypatch):
+    return BusyMachine(monkeypatch)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs TCP_INFO")
@@ -50,3 +57,15 @@ def test_reused_descriptor_gets_a_new_deadline():
         deadlines.begin(descriptor, now_ms)
     deadlines.expire(HANDSHAKE_MAX_MS + 1, most=10)
     assert checked == [8]
+
+
+def test_starvation_of_the_listener_does_not_count(machine):
+    machine.slowdowns = {os.getpid(): 40}
+    deadlines = HandshakeDeadlines((checked := []).append)
+    deadlines.use_timers(ClusterSettings())
+    machine.advance(100)
+    deadlines.begin(7, 1000 * machine.now_s)
+    while not checked:
+        machine.advance(1)
+        deadlines.expire(1000 * machine.now_s, most=10)
+    assert machine.now_s - 100 == pytest.approx(40 * HANDSHAKE_MS / 1000, abs=1)
