@@ -113,7 +113,9 @@ class ManagerRequests:
                         link.close()
                         link.connect(endpoint)
                     link_generation = generation
-                if request is not None and not self._send(link, request):
+                is_unanswered = request is not None and not self._send(link, request)
+                # Keep an established connection. On a busy machine, closing it could discard the unsent request.
+                if is_unanswered and not link.is_connected():
                     link_generation = 0
         except Exception as error:  # noqa: BLE001  # deaths are still detected by timeout
             self._on_error(f"the launcher's link to the manager has failed: {type(error).__name__}: {error}")
