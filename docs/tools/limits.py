@@ -43,7 +43,7 @@ from zkv.core.node.collections.streams import groups as node_groups
 from zkv.core.node.collections.streams import stream_ends
 from zkv.core.node.collections.streams import verbs as node_streams
 from zkv.core.node.dumps import dump_barrier
-from zkv.core.node.memory import memory_limit, quota
+from zkv.core.node.memory import disk_budget, memory_limit, quota
 from zkv.core.node.requests import replies
 from zkv.core.node.scans import scan
 from zkv.core.node.serving import cache_grants
@@ -797,7 +797,12 @@ _CLUSTERS: Final = (
             Limit(
                 "free disk space that writes must leave",
                 size(disk_room.LEAVE_FREE.writes_bytes),
-                "The node refuses all writes except deletes.",
+                "The node refuses all writes except deletes, pops, moves and those of workers.",
+            ),
+            Limit(
+                "disk space that pops, and the results of jobs, must leave, including the node's reserve",
+                size(disk_room.LEAVE_FREE.backfills_bytes + int((1 - limits.HALF_EXCESS) * disk_budget.WORKER_BYTES)),
+                "They are refused, so that workers can still record the jobs that they have popped.",
             ),
         ),
     ),

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import Any
 
-from tests.mutations.registry import disk_mutation
+from tests.mutations.registry import disk_mutation, mutation
 from tests.simulator.patch import Patch
 from zkv.core.manager.membership import disk_reports
 from zkv.core.manager.shards import reconfigure
+from zkv.core.node.memory.disk_budget import DiskBudget
 from zkv.core.node.reconfiguration.copy_keeper import CopyKeeper
 from zkv.core.node.replication.commits import Commits
 from zkv.core.node.replication.held_replies import HeldReplies
@@ -79,3 +81,9 @@ def rule_71_repair_omits_unlogged_entries(patch: Patch) -> None:
 def rule_71_last_copy_discarded_for_room(patch: Patch) -> None:
     """A node whose disk is short of space discards a stale copy although no replica is up."""
     patch.set(CopyKeeper, "is_logged_elsewhere", lambda self, shard: True)
+
+
+@mutation
+def rule_71_pop_leaves_no_room_for_its_record(patch: Patch) -> None:
+    """A full disk accepts every pop, even if it must then refuse the worker's record of the item."""
+    patch.set(DiskBudget, "_excess_for", lambda self, demand: inf if demand.pops else demand.excess)

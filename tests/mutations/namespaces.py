@@ -12,11 +12,12 @@ from zkv.core.keys import PREFIX, partition_bytes
 from zkv.core.manager.quotas import allocator
 from zkv.core.node.execution import room, validation
 from zkv.core.node.memory import growth as growths
+from zkv.core.node.memory.budget import Budget, Demand, Plan
+from zkv.core.node.memory.budgets import Budgets
 from zkv.core.node.memory.evictor import Evictor
 from zkv.core.node.memory.growth import size_in_memory
-from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.memory.quota import Quota
-from zkv.core.node.memory.quota_plans import Plan, Planner
+from zkv.core.node.memory.quota_plans import Planner
 from zkv.core.node.memory.reservations import Reservations
 from zkv.core.node.memory.tallies import Tallies
 from zkv.core.node.serving import making_room
@@ -56,7 +57,7 @@ def rule_59_only_the_first_key_checked(patch: Patch) -> None:
 @quota_mutation
 def rule_60_quota_ignored(patch: Patch) -> None:
     """A primary admits every write, whatever its allowance."""
-    patch.set(Quota, "has_room", lambda self, growth, holder=None: True)
+    patch.set(Quota, "_lacking_bytes", lambda self, growth, holder=None: 0)
 
 
 @quota_mutation
@@ -69,10 +70,11 @@ def rule_60_overwrites_count_in_full(patch: Patch) -> None:
 def rule_60_refused_instead_of_waiting(patch: Patch) -> None:
     """A primary refuses a write that exceeds its allowance, although the quota has room for it."""
 
-    def admit(self: Quota, growth: int, kept: object = (), *, unapplied: int = 0, holder: bytes | None = None) -> int:
-        return wire.OK if growth <= 0 or self.has_room(unapplied + growth, holder) else self.refuse()
+    def admit(self: Budget, growth: int, demand: Demand) -> int:
+        status: int = original(self, growth, demand)
+        return self.refuse() if status == wire.BUSY and isinstance(self, Quota) else status
 
-    patch.set(Quota, "admit", admit)
+    original = patch.set(Budget, "admit", admit)
 
 
 @quota_mutation
@@ -195,7 +197,7 @@ def rule_60_aborted_transaction_evicts(patch: Patch) -> None:
 @quota_mutation
 def rule_60_job_errors_evict(patch: Patch) -> None:
     """The cause of a job's failure is stored even if keys must then be evicted."""
-    patch.set(MemoryLimit, "take_spare_room", lambda *_: True)
+    patch.set(Budgets, "take_spare_room", lambda *_: True)
 
 
 @quota_mutation

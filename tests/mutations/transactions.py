@@ -578,7 +578,7 @@ def rule_47_aborted_while_waiting_for_room(patch: Patch) -> None:
 @transaction_mutation
 def rule_47_step_waits_for_its_own_locks(patch: Patch) -> None:
     """A step waits for the eviction of entries that its own transaction has locked."""
-    patch.set(MemoryLimit, "waits_for_locks", lambda *_: False)
+    patch.set(MemoryLimit, "_waits_for_locks", lambda *_: False)
     patch.set(room, "_locked_by", lambda *_: set())
 
 

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 MIB: Final = 1024 * 1024
 
 FULL: Final = "full"
-"""The WAL is up to date, but the node accepts only deletes from clients."""
+"""The WAL is up to date, but the node refuses ordinary writes (`zkv.core.node.memory.disk_budget`)."""
 PAUSED: Final = "paused"
 """The newest records wait in memory for room. The WAL has every committed write."""
 HUNG: Final = "hung"
@@ -34,7 +34,7 @@ class Room(NamedTuple):
     is_short: bool = False
     """Whether the node must give up what it can do without."""
     is_full: bool = False
-    """Whether it refuses writes other than deletes."""
+    """Whether it refuses ordinary writes."""
     backfill_bytes: int | None = None
     """How much it may receive in backfills, or None for any amount."""
     delays_deletes: bool = False
@@ -47,9 +47,9 @@ class Thresholds(NamedTuple):
     copies_bytes: int
     """For data that exists elsewhere too: backups, stale copies, and the overwritten entries in a WAL."""
     writes_bytes: int
-    """For the writes of clients, other than deletes. Below this, the disk counts as full."""
+    """For the ordinary writes of clients. Below this, the disk counts as full."""
     backfills_bytes: int
-    """For backfills. They go further than writes, so that a node that was full can get all its data back."""
+    """For backfills, so that a node that was full can get all its data back, and for the writes of workers."""
     deletes_bytes: int
     """For deletes, as long as compaction is making room. Otherwise they may use everything."""
 

@@ -18,7 +18,9 @@ class KeyRules(NamedTuple):
     """Tells a node which keys are exempt, besides those of zkv's own recipes."""
 
     excess_of: Callable[[str | bytes], float]
-    """Returns the part of the room beyond a full quota or node that the writes of a stored key may use."""
+    """Returns the part of the room for workers in a full budget that the writes of a stored key may use."""
+    is_job: Callable[[str | bytes], bool]
+    """Returns whether a stored key is a collection that a producer creates, and that a worker then updates."""
     is_never_evicted: Callable[[str], bool]
     """Returns whether the key with this name must stay, in whichever namespace it is."""
     is_short_lived: Callable[[str | bytes], bool]
@@ -35,6 +37,7 @@ class KeyRules(NamedTuple):
 
 NO_EXEMPTIONS: Final = KeyRules(
     excess_of=lambda _: 0,
+    is_job=lambda _: False,
     is_never_evicted=lambda _: False,
     is_short_lived=lambda _: False,
     is_trimmed_by_size=lambda _: False,

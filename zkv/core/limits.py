@@ -124,6 +124,6 @@ PINNED_EVENTS: Final = 256
 """Events of one watched prefix that a node keeps after its history has dropped them."""
 
 WHOLE_EXCESS: Final = 1.0
-"""The part of the room beyond a full quota or node that the records of workers may use."""
+"""The part of the room for workers in a full quota, node or disk that the records of workers may use."""
 HALF_EXCESS: Final = 0.5
 """For keys that accumulate as jobs run. They must leave room to record a popped job, which would otherwise be lost."""

@@ -19,7 +19,7 @@ class LibraryKey(NamedTuple):
     pattern: str
     """A regular expression. Unless it begins with ^, it may follow a prefix that the application has chosen."""
     excess: float = 0
-    """The part of the room beyond a full quota or node that its writes may use, because workers need them to run jobs.
+    """The part of the room for workers in a full quota, node or disk that its writes may use to run jobs.
 
     If a backlog has filled the memory, only workers can make room. A transaction that only adds a job must write no
     such key.
@@ -61,6 +61,7 @@ _WHOLE_START, _WHOLE_PART = map(
 )
 _HALF_START, _HALF_PART = map(re.compile, _expressions_of([row for row in LIBRARY_KEYS if row.excess == HALF_EXCESS]))
 _KEPT_START, _KEPT_PART = map(re.compile, _expressions_of([row for row in LIBRARY_KEYS if row.is_never_evicted]))
+_JOB = re.compile(r"rq:job:[^:]+\Z")
 
 
 def excess_of(stored: str | bytes) -> float:
@@ -74,6 +75,11 @@ def excess_of(stored: str | bytes) -> float:
     if _HALF_START.match(name) or _HALF_PART.search(name):
         return HALF_EXCESS
     return 0
+
+
+def is_job(stored: str | bytes) -> bool:
+    """Return whether a stored key is the hash of one of RQ's jobs, which its worker updates with separate commands."""
+    return isinstance(stored, str) and bool(_JOB.match(str(namespaces.split(stored)[1])))
 
 
 def is_never_evicted(name: str) -> bool:

@@ -174,7 +174,7 @@ def test_parts_count_the_members_of_a_hash_once_and_keep_them_after_an_undo(monk
     fill(bench, MAX_ITEMS)
     monkeypatch.setattr(parts, "SHARE_BYTES", 20 * inline.MAX_BYTES)
     monkeypatch.setattr(staging, "MAX_ROWS", 200)
-    step = parts.Parts(staging.Staging(bench.node("P").primary, bench.node("P").memory, 0), ())
+    step = parts.Parts(staging.Staging(bench.node("P").primary, bench.node("P").budgets, 0), ())
     assert step.add([Op(operations.COLLECTION, C, ("hash.incr", b"f0", 1))] * 101) == 100
     ((_, header, _),), _ = step.outcome()
     assert inline.members_of(header) == filled(MAX_ITEMS) | {b"f0": 100}

@@ -12,6 +12,7 @@ from zkv.client.transactions.least_size import put_bytes
 from zkv.core import operations
 from zkv.core.node.entries.stored import WalLocation, spilled_entry
 from zkv.core.node.memory import evictable
+from zkv.core.node.memory.budget import Demand
 from zkv.core.node.storage.store import Store
 from zkv.core.protocol import wire
 
@@ -121,7 +122,7 @@ def test_transaction_does_not_wait_for_tombstones_that_the_node_keeps():
     cluster.writer.send([plain(operations.DELETE)._replace(key=key) for key in keys])
     memory = cluster.cores[0].memory
     assert memory._leaving_bytes() > memory.reserve_bytes
-    assert memory.admit(45_000, transient=45_000) == wire.OK
+    assert cluster.cores[0].budgets.admit({memory: 45_000}, Demand(transient_bytes=45_000)) is None
 
 
 @pytest.mark.parametrize(("share", "has_causes"), [(0.7, True), (0.85, False)])

@@ -222,7 +222,7 @@ def filled(verb):
 def test_verb_returns_about_one_page(verb):
     world, op = filled(verb)
     steps = world.node.dispatcher.steps
-    staging = step_executor.Staging(steps.primary, steps.memory, 0, is_dry=True)
+    staging = step_executor.Staging(steps.primary, steps.budgets, 0, is_dry=True)
     _, _, result = staging.evaluate(op._replace(value=wire.unpack(op.value), operand=0))
     assert PAGE_BYTES / 2 < len(wire.pack(result)) < 2 * PAGE_BYTES
 

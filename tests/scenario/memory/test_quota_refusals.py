@@ -66,9 +66,9 @@ def test_few_transactions_wait_for_the_last_room_in_a_quota(keys, waiters):
     quota = cluster.cores[0].memory.policies.quotas["shop"]
     holders = [internal_key(0, number.to_bytes(16, "big")) for number in range(20)]
     for _ in range(2):  # those that wait keep their places
-        assert [holder for holder in holders if quota.may_wait(1000, holder)] == holders[:waiters]
+        assert [holder for holder in holders if quota._may_wait(1000, holder)] == holders[:waiters]
     cluster.advance(2 * WAITER_MS)
-    assert quota.may_wait(1000, holders[-1])
+    assert quota._may_wait(1000, holders[-1])
 
 
 def test_large_writes_to_a_cache_take_turns_if_they_do_not_fit_together():

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.scenario.memory.quota_cluster import QUOTA, VALUE, QuotaCluster
+from zkv.core.node.memory.budget import Demand
 from zkv.core.node.outbox import Outbox
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import QuotaReport
@@ -27,6 +28,9 @@ class Cache:
     def put(self):
         self.cluster.put(self.cluster.writer.process, {self.cluster.key("cache", 0): LARGE})
 
+    def admit(self, growth, kept=frozenset()):
+        return self.quota.admit(growth, Demand(kept))
+
     def room_bytes(self):
         return self.quota.allowed_bytes - self.quota.evictor.own_bytes
 
@@ -46,7 +50,7 @@ class Cache:
     def wait(self, growth, duration_ms):
         """Repeat a write that does not fit, as a client does."""
         for _ in range(duration_ms // 100):
-            assert self.quota.admit(growth) == wire.BUSY
+            assert self.admit(growth) == wire.BUSY
             self.cluster.advance(100)
 
     def raised(self):
@@ -75,7 +79,7 @@ def test_wait_that_is_answered_just_in_time_lets_the_next_write_wait_too(cache):
     cache.wait(growth, 900)
     cache.quotas.allow({"cache": Allowance(cache.quota.allowed_bytes + len(VALUE))})
     cache.cluster.advance(300)  # the client repeats the write only after the end of the wait
-    assert cache.quota.admit(growth) == wire.OK
+    assert cache.admit(growth) == wire.OK
     assert not cache.raises_at_once_for(growth + 1)
 
 
@@ -154,14 +158,14 @@ def test_key_is_kept_only_while_a_write_to_that_key_waits(monkeypatch, is_writte
     cache.put()
     cache.put()
     cluster.advance(2000)
-    assert cache.quota.admit(QUOTA // 5, {key}) == wire.BUSY
+    assert cache.admit(QUOTA // 5, {key}) == wire.BUSY
     cluster.advance(50)
-    assert cache.quota.admit(QUOTA // 5, {key}) == wire.OK
+    assert cache.admit(QUOTA // 5, {key}) == wire.OK
     # A write at another primary needs the room of the key, so further writes have to wait here.
     other = next(core for core in cluster.cores if core is not cache.node.core).memory.policies.quotas["cache"]
     written = key if is_written_again else cluster.key("cache", 0)
     for _ in range(40):
-        other.admit(QUOTA * 6 // 10)
+        other.admit(QUOTA * 6 // 10, Demand())
         cluster.advance(20)
-        cache.quota.admit(QUOTA // 25, {written})
+        cache.admit(QUOTA // 25, {written})
     assert bool(cluster.existing([key])) == is_written_again

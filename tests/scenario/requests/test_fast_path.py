@@ -143,7 +143,7 @@ def call(bench: Bench, key: str, name: str, *arguments: Any, ttl_ms: int = 0) ->
 def meets_items(bench: Bench, name: str, arguments: list[Any]) -> bool:
     """Return whether a small call reads something from the collection under S that a missing key lacks."""
     node = bench.node("P")
-    staging = Staging(node.primary, node.admission.memory, 0, is_dry=True)
+    staging = Staging(node.primary, node.budgets, 0, is_dry=True)
     try:
         results = [staging.evaluate(Op(operations.COLLECTION, key, [name, *arguments]))[2] for key in (S, "missing")]
     except Failed:

@@ -142,7 +142,7 @@ CASES = {
         "session is None": {"sender": CLIENT + 1},
         "holds_until_ms": {".dispatcher.scans.dumps.holds_until_ms": float("inf")},
         "cache_leases": HELD,
-        "has_room": {".state.storage.limit_bytes": 1, ".memory.has_room": lambda growth: False},
+        "has_room": {".state.storage.limit_bytes": 1, ".budgets.has_room": lambda growth: False},
     },
     "find_for_new_batch": {
         "session is None": {"sender": CLIENT + 1},
@@ -151,7 +151,7 @@ CASES = {
         "admission_status": {"batch": 2},
     },
     "try_key_write": {
-        "is_within_quota": {".memory.policies.quotas": {"": SimpleNamespace(has_room=lambda growth: False)}},
+        "has_room": {".memory.policies.quotas": {"": SimpleNamespace(has_room=lambda growth: False)}},
         "SPILLED": {"op": ops.GETSET, "before": "spilled"},
         "changes": {"op": ops.INCR, "values": [1]},
     },

@@ -21,7 +21,8 @@ from tests.scenario.transaction_calls import (
 )
 from tests.scenario.transactions.support import ManagedRunner, Stopped, at_call, has_locks
 from zkv.core.limits import ABANDONED_MS
-from zkv.core.node.memory.memory_limit import WAITS_FOR_ROOM, MemoryLimit
+from zkv.core.node.memory.budgets import Budgets, Refusal
+from zkv.core.node.memory.memory_limit import WAITS_FOR_ROOM
 from zkv.core.node.transactions.resolver import RETRY_MS
 from zkv.core.protocol import wire
 
@@ -80,9 +81,7 @@ def test_rule_47_transaction_is_not_aborted_while_a_step_waits_for_room(monkeypa
     if waiting == "participant":
         script.pop(0)()
     with monkeypatch.context() as full:
-        full.setattr(MemoryLimit, "admit", lambda *_, **__: wire.BUSY)
-        full.setattr(MemoryLimit, "has_room", lambda *_: False)
-        full.setattr(MemoryLimit, "max_bytes", 0)
+        full.setattr(Budgets, "admit", lambda self, *_: Refusal(wire.BUSY, self.memory))
         for _ in range(6):
             ask = script[0]()
             assert (ask.status, ask.value) == ("BUSY", WAITS_FOR_ROOM)
@@ -94,8 +93,7 @@ def test_rule_47_transaction_is_not_aborted_while_a_step_waits_for_room(monkeypa
 def test_transaction_is_aborted_once_its_waiting_step_is_no_longer_repeated(monkeypatch):
     bench = cluster(memory_limit_bytes=10**6)
     steps = Steps(bench).run(1)
-    monkeypatch.setattr(MemoryLimit, "admit", lambda *_, **__: wire.BUSY)
-    monkeypatch.setattr(MemoryLimit, "has_room", lambda *_: False)
+    monkeypatch.setattr(Budgets, "admit", lambda self, *_: Refusal(wire.BUSY, self.memory))
     assert steps.prepare("t", put(T)).status == "BUSY"
     bench.advance(RESOLVED_MS)
     assert values(bench) == OLD

@@ -107,9 +107,9 @@ class Collection:
     fixed_ms = 0
     """The time of all calls of a step that is evaluated in parts, or 0."""
     take_spare_room: Callable[[int, str | bytes, int, int], bool] | None = None
-    """`MemoryLimit.take_spare_room`, or None for no limit."""
+    """`Budgets.take_spare_room`, or None for no limit."""
     has_room_for_workers: Callable[[str | bytes], bool] | None = None
-    """The same for `MemoryLimit.has_room_for_workers`."""
+    """The same for `Budgets.has_room_for_workers`."""
     _optional_bytes = 0
     _work_bytes = 0
     _order: MemberOrder | None = None

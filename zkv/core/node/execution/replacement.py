@@ -21,7 +21,7 @@ from zkv.core.node.collections.streams import verbs as streams
 from zkv.core.node.collections.streams.group_runs import summary_of
 from zkv.core.node.execution import room
 from zkv.core.node.execution.staging import Failed, Row, Staging
-from zkv.core.node.memory.memory_limit import MemoryLimit
+from zkv.core.node.memory.budgets import Budgets
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.storage.locks import Key
 from zkv.core.node.storage.unfinished import PER_NAMESPACE, Unfinished
@@ -36,8 +36,8 @@ from zkv.core.protocol.streams import STATE, ZERO_ID, unpack_id
 class Replacement(Staging):
     """One instalment. Its calls see the unfinished collection in place of the key's value."""
 
-    def __init__(self, primary: Primary, memory: MemoryLimit, shard: int, key: Key) -> None:
-        super().__init__(primary, memory, shard)
+    def __init__(self, primary: Primary, budgets: Budgets, shard: int, key: Key) -> None:
+        super().__init__(primary, budgets, shard)
         self._key = key
         self._unfinished = self._store.collections.unfinished
 
@@ -141,7 +141,7 @@ class Replacement(Staging):
             registry.quota_size(shard, member_prefix(shard, each.header.generation))
             for (shard, _), each in siblings.items()
         )
-        room.admit_aside(self._memory, self, rows, self._key, aside_bytes)
+        room.admit_aside(self._budgets, self, rows, self._key, aside_bytes)
         stream_state = collection.get(STATE) if collection.kind == STREAM else None
         self._unfinished[self._shard, self._key] = Unfinished(
             collection.header,
@@ -161,8 +161,8 @@ class Replacement(Staging):
         _, header, _ = self._entries[self._key]
         rows.append((self._key, header, expires_ms))
         if not self._short_lived:
-            self.may_grow = True  # the earlier instalments count now, even if this one adds nothing
-        room.admit_writes(self._memory, self, rows, [self._key])
+            self.may_grow = self._adds_data = True  # the earlier instalments count now, even if this one adds nothing
+        room.admit_writes(self._budgets, self, rows, [self._key])
         self._forget()
         return rows
 

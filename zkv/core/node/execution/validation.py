@@ -16,7 +16,7 @@ from zkv.core import operations
 from zkv.core.columns import types_in
 from zkv.core.keys import PREFIX, any_special, are_plain, is_internal
 from zkv.core.namespaces import TAGGED_BYTES, any_tagged
-from zkv.core.node.memory.memory_limit import MemoryLimit
+from zkv.core.node.memory.budgets import Budgets
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.storage.locks import Key
 from zkv.core.protocol import wire
@@ -157,15 +157,11 @@ def _longest(keys: Sequence[str | bytes], limit_bytes: int) -> int:
     return max(len(key.encode() if isinstance(key, str) else key) for key in keys)
 
 
-def limit_details(status: int, memory: MemoryLimit, key: Key | None = None) -> Sequence[int | str] | None:
+def limit_details(status: int, budgets: Budgets, key: Key | None = None) -> Sequence[int | str] | None:
     """Return what a reply includes when `status` reports that a write to `key` exceeds a limit, or else None."""
     if status == wire.NO_ROOM:
-        quota = None if key is None else memory.policies.quota_of(key)
-        if not quota:
-            return memory.limit_details
-        is_quota_the_cause = quota.has_refused or not memory.limited
-        return quota.details if is_quota_the_cause else memory.limit_details
+        return budgets.details(key)
     if status == wire.TOO_LARGE:
-        settings = memory.state.settings
+        settings = budgets.state.settings
         return [settings.key_limit_bytes, settings.value_limit_bytes]
     return None

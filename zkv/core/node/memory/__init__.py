@@ -1,16 +1,19 @@
-"""Keeps a node within its memory limit and namespaces within their quotas, and frees entries that are not needed.
+"""Keeps a node within its memory limit, its disk and its quotas, and frees entries that are not needed.
 
-- `memory_limit`: admits, delays or refuses writes at the memory limit.
+- `budget`: the rules by which any of these limits admits, delays or refuses a write.
+- `budgets`: finds the budgets of a write, and asks them.
+- `memory_limit`: the budget of the node's memory.
+- `disk_budget`: the budget of a full disk.
+- `reservations`: records the growth of the transactions that are not applied yet.
 - `growth`: computes by how much a write enlarges the entries.
 - `memory_port`: the runtime's view of the memory in use.
 
 Quotas:
 
 - `policies`: finds the quota and the evictor that are responsible for a key.
-- `quota`: admits, delays or refuses the writes of one namespace, and evicts its keys.
+- `quota`: the budget of one namespace.
 - `quota_plans`: decides how a write that exceeds the allowance gets room, before anything is evicted.
 - `tallies`: asks the other primaries for the present size of a namespace.
-- `reservations`: keeps room in a quota for the transactions that are not applied yet.
 
 Eviction:
 

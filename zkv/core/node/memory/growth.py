@@ -8,7 +8,7 @@ from itertools import accumulate
 from typing import Any, Final
 
 from zkv.core.keys import is_anchor, is_member, is_tuple
-from zkv.core.node.entries.sizes import ENTRY_BYTES, EXPIRY_BYTES, NUMBER_BYTES, size_of
+from zkv.core.node.entries.sizes import ENTRY_BYTES, EXPIRY_BYTES, NUMBER_BYTES, size_of, size_of_all
 from zkv.core.node.entries.stored import (
     SPILLED,
     SPILLED_ENTRY_BYTES,
@@ -54,6 +54,11 @@ def size_in_memory(key: Key, value: Any, expires_ms: int, *, with_surplus: bool 
     if expires_ms:
         size += EXPIRY_BYTES
     return ENTRY_BYTES + size_of(key) + size
+
+
+def most_growth(keys: Sequence[Key], values: Sequence[Any]) -> int:
+    """Return an upper bound of the growth of storing these values, in any budget."""
+    return size_of_all(keys) + size_of_all(values) + 2 * MAX_ENTRY_OVERHEAD * len(keys)
 
 
 def size_in_quota(key: Key, value: Any) -> int:

@@ -10,13 +10,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Container, Iterable, Sequence, Set
 from math import inf
-from typing import Any, Final
+from typing import Final
 
 from zkv.core.namespaces import common_owner, owner_of
-from zkv.core.node.entries.sizes import size_of
 from zkv.core.node.memory.eviction_share import Share
 from zkv.core.node.memory.evictor import Evictor
-from zkv.core.node.memory.growth import MAX_ENTRY_OVERHEAD
 from zkv.core.node.memory.quota import Quota
 from zkv.core.node.storage.locks import Key
 
@@ -77,11 +75,6 @@ class Policies:
             return 0
         quota.reservations.update()
         return quota.reservations.bytes
-
-    def is_within_quota(self, key: Key, value: Any) -> bool:
-        """Return True if the quota of a key, if any, certainly admits a write of `value`."""
-        quota = self.quotas.get(owner_of(key))
-        return quota is None or quota.has_room(size_of(key) + size_of(value) + 2 * MAX_ENTRY_OVERHEAD)
 
     def by_quota(self, keys: Sequence[Key], positions: Sequence[int]) -> dict[Quota, Sequence[int]]:
         """Group some positions in `keys` by the quota of their key. Keys without a quota are left out."""

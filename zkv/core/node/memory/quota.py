@@ -1,4 +1,4 @@
-"""Keep one namespace within its quota at one primary (SAFETY 60).
+"""Keep one namespace within its quota at one primary, by the rules of `budget` (SAFETY 60).
 
 Invariant: the primary admits a write that grows only if the namespace's bytes in its shards, its `reservations` and the
 growth together fit into its *allowance*, which is its part of the quota (`zkv.core.quotas`). There are three
@@ -29,6 +29,7 @@ from typing import Any, Final
 
 from zkv.core.keys import split_internal
 from zkv.core.node.collections import short_lived
+from zkv.core.node.memory.budget import EVICTING, POSTPONED_SHARE, SPARE_THRESHOLD, Budget, Demand, Plan
 from zkv.core.node.memory.evictor import (
     EVICTED_AT_ONCE,
     EVICTED_PER_TICK,
@@ -37,9 +38,8 @@ from zkv.core.node.memory.evictor import (
     WANTED_MS,
     Evictor,
 )
-from zkv.core.node.memory.growth import leading_sums, quota_growth, size_in_quota
-from zkv.core.node.memory.quota_plans import EVICTING, NEARLY_FULL, Plan, Planner
-from zkv.core.node.memory.reservations import Reservations
+from zkv.core.node.memory.growth import quota_growth, size_in_quota
+from zkv.core.node.memory.quota_plans import NEARLY_FULL, Planner
 from zkv.core.node.memory.tallies import Tallies, wait_ms
 from zkv.core.node.storage.locks import Key
 from zkv.core.protocol import wire
@@ -65,48 +65,45 @@ PUT_BACK_SHARE: Final = 0.25
 WORKER_SHARE: Final = 0.25
 """The fraction by which the writes of workers may exceed a quota, so that they can drain the backlog that fills it."""
 WAITS_FOR_QUOTA: Final = "the namespace has used this node's part of its quota, and no room has been made yet"
-"""The cause that a reply names when `admit` has returned BUSY."""
 
 
-class Quota:
-    """The quota of one namespace at one node. `holder` is the internal key of the transaction that writes, if any.
+class Quota(Budget):
+    """The quota of one namespace at one node."""
 
-    `kept` are the keys that must not be evicted for a write.
-    """
+    cause_of_waiting = WAITS_FOR_QUOTA
 
     def __init__(self, name: str, evictor: Evictor) -> None:
+        super().__init__(evictor.state)
         self.name = name
         self.evictor = evictor
-        self.state = evictor.state
         self._store = self.state.storage.store
-        self.reservations = Reservations(self._store.locks)
-        self.has_refused = False
-        """Whether the last write that grows has been refused."""
         self._ceiling_bytes = inf
         self._peak_bytes = 0
         self.tallies = Tallies(self.state, name)
         self._planner = Planner(evictor, self.reservations, self.tallies)
-        self._approved_bytes = 0
-        """The largest growth of the waiting writes for which keys may be evicted."""
         self._shrinking_since_ms: float | None = None
-        self._wanted_bytes = 0
-        """The largest growth of the writes that have found no room since `_wanted_since_ms`."""
-        self._wanted_since_ms = self._wanted_until_ms = self._searched_ms = self._unsettled_until_ms = -inf
+        self._wanted_since_ms = self._unsettled_until_ms = -inf
         self._spared: Container[Key] = ()
         """The keys of the last request that needed room."""
-        self._kept: Set[Key] = frozenset()
-        """Those whose eviction would not help its write, or would make it fail."""
-        self._kept_until_ms = -inf
-        """Only the retries of that write extend this time. Other writes may be waiting for the room of those keys."""
         self._newest: Set[Key] = frozenset()
         """The keys of the last large transaction. Until `_unsettled_until_ms`, only a waiting write evicts them."""
         self._waiters: dict[bytes, tuple[int, float]] = {}
         """Transaction id -> (its growth, the time of its last step), for those that wait for the last of the quota."""
 
     @property
-    def quota_bytes(self) -> int:
+    def max_bytes(self) -> int:
         """The quota of the whole namespace."""
         return self.state.quotas.table.quotas[self.name]
+
+    @property
+    def worker_bytes(self) -> float:
+        """The size by which workers may exceed the quota."""
+        return WORKER_SHARE * self.max_bytes
+
+    @property
+    def has_victims(self) -> bool:
+        """Whether evicting may free more room."""
+        return self.evictor.has_victims
 
     @property
     def allowed_bytes(self) -> int:
@@ -131,7 +128,7 @@ class Quota:
     @property
     def details(self) -> list[int | str]:
         """[bytes used, quota, namespace] for a NO_ROOM reply."""
-        return [self.total_bytes, self.quota_bytes, self.name]
+        return [self.total_bytes, self.max_bytes, self.name]
 
     # --- admission ----------------------------------------------------------------------------------------------------
 
@@ -144,57 +141,58 @@ class Quota:
         size = 0
         if growth > 0 and old[0] is not None:  # without an old value, the growth is the whole size already
             size = size_in_quota(key, new[0])
-        return size if size > self.quota_bytes else growth
+        return size if size > self.max_bytes else growth
 
-    def has_room(self, growth: int, holder: bytes | None = None) -> bool:
-        """Return whether `admit` would accept writes that grow by at most `growth`, which the caller then executes."""
-        if growth <= 0:
-            return True
-        if self._lacking_bytes(growth, holder) > 0:
-            return False
-        self.has_refused = False
-        if growth >= self._wanted_bytes:
-            self._wanted_bytes = self._approved_bytes = 0
-        return True
-
-    def admit(
-        self, growth: int, kept: Set[Key] = frozenset(), *, unapplied: int = 0, holder: bytes | None = None
-    ) -> int:
-        """Return OK if a write may be executed, BUSY if it must wait, and NO_ROOM if it is refused.
-
-        `unapplied` is the growth of admitted writes that are not in the store yet.
-        """
-        if growth <= 0 or self.has_room(unapplied + growth, holder):
-            return wire.OK
-        if unapplied > 0 and self.evictor.policy != "none" and growth <= self.quota_bytes:
-            return wire.BUSY  # the next attempt may evict what the earlier writes have stored
-        plan = self.plan(unapplied + growth, kept, holder)
-        if plan is Plan.REFUSE:
-            return self.refuse()
-        if plan is not Plan.WAIT:
-            self._want(growth, holder)
-        if self.evictor.policy == "none" and self._has_waited():
-            self.tallies.bid(self._needed_bytes(unapplied + growth, holder))
-        if plan in EVICTING:
-            self._approved_bytes = max(self._approved_bytes, growth)
-            self._kept = kept
-        if kept == self._kept:
-            self._kept_until_ms = self.state.now_ms + WANTED_MS
-        return wire.BUSY
-
-    def plan(self, growth: int, kept: Set[Key], holder: bytes | None = None) -> Plan:
+    def plan(self, growth: int, kept: Set[Key], holder: bytes | None = None, unapplied: int = 0) -> Plan:
         """Return how a write of the current request can get room."""
+        if unapplied > 0 and self._may_evict_for(growth):
+            return Plan.WAIT  # the next attempt may evict what the earlier writes have stored
+        growth += unapplied
         lacking = self._lacking_bytes(growth, holder)
         plan = self._planner.choose(growth, lacking, kept, holder, self.state.quotas.writer)
         if plan is Plan.EVICT_ANYWHERE and not self.tallies.is_exact and self._has_waited():
             return Plan.REFUSE  # the room at the other primaries is only a guess, and a wait for it was in vain
         return plan
 
-    def expect_transaction(self, put_bytes: int, keys: Set[Key]) -> None:
-        """Distrust the allowance for a while if a transaction is large, so that its keys are not evicted for itself."""
-        if put_bytes > REQUEST_SHARE * self.quota_bytes:
+    def has_spare_room(self, growth: int) -> bool:
+        """Return whether optional data may be added."""
+        if self.total_bytes + growth > SPARE_THRESHOLD * self.max_bytes:
+            return False  # the namespace as a whole is nearly full
+        return self._needed_bytes(growth, None) <= self.allowed_bytes
+
+    def may_hold(self, put_bytes: int, keys: Set[Key]) -> bool:
+        """Return False if the entries of a transaction exceed the quota of a cache.
+
+        If they are large, distrust the allowance for a while, so that its keys are not evicted for itself.
+        """
+        if put_bytes > self.max_bytes and self.evictor.policy != "none":
+            return False
+        if put_bytes > REQUEST_SHARE * self.max_bytes:
             self._unsettled_until_ms = self.state.now_ms + SETTLING_WAITS * wait_ms(self.state)
             self._newest = keys
+        return True
+
+    def defer_evictions(self, growth: int, demand: Demand) -> int | None:
+        """Return the status of an open transaction whose evictions could follow its commit, or None if they cannot."""
+        if self.evictor.policy == "none":
+            return None
+        holder = demand.holder
+        plan = self.plan(growth, demand.kept, holder)
+        if plan in (Plan.ASK, Plan.REFUSE):  # evictions are either needless or of no use
+            return None
+        if plan is not Plan.WAIT:
+            # The evictable keys must also suffice for the transactions whose evictions are already postponed.
+            others = self.reservations.postponed_by_others(holder)
+            if others:
+                plan = self.plan(growth + others, demand.kept, holder)
+        if plan is Plan.WAIT:
+            return wire.BUSY
+        # In both of these cases, its own locks might prevent the evictions for earlier transactions.
+        if plan is Plan.REFUSE:
+            return wire.CONFLICT
+        if self.is_exceeded and self.total_bytes > (1 + POSTPONED_SHARE) * self.max_bytes:
+            return wire.CONFLICT
+        return wire.OK
 
     def answer(self, pull: TallyPull) -> Tally:
         """Return the answer to the question of another primary."""
@@ -222,28 +220,33 @@ class Quota:
     def _give_way(self, spare_bytes: int) -> int:
         """Give up the unused room beyond `spare_bytes` for another primary's bid, and return what this one holds."""
         if self.name in self.state.quotas.provisional:
-            return self.quota_bytes  # its keys are not counted yet
+            return self.max_bytes  # its keys are not counted yet
         used_bytes = self.evictor.own_bytes + self.reservations.bytes
         if used_bytes + self._wanted_bytes <= max(self.allowed_bytes, self.tallies.bid_bytes):
             spare_bytes = max(spare_bytes, self._wanted_bytes)  # or two writes could take the room from each other
         self.state.quotas.lower_allowance(self.name, used_bytes + spare_bytes)
         return max(used_bytes, self.allowed_bytes, self.tallies.limit_bid(used_bytes + spare_bytes))
 
-    def refuse(self) -> int:
-        """Record that a write is refused, and return NO_ROOM."""
-        self.has_refused = True
+    def _count_refusal(self) -> None:
         self.state.quotas.refused[self.name] += 1
-        return wire.NO_ROOM
 
-    def may_wait(self, growth: int, holder: bytes) -> bool:
-        """Return whether a transaction that was just told to wait has a chance beside those that wait already.
+    def _let_transaction_wait(self, growth: int, holder: bytes) -> int:
+        if not self._may_wait(growth, holder):
+            return self.refuse()
+        reserved = self.reservations.reserved_by_others(holder)
+        if reserved > 0 and self.borrowed_bytes(growth, holder) > 0 and not self.has_victims:
+            return wire.CONFLICT  # it can get room only once another transaction has aborted
+        return super()._let_transaction_wait(growth, holder)
+
+    def _may_wait(self, growth: int, holder: bytes) -> bool:
+        """Return whether a transaction has a chance beside those that wait already.
 
         A transaction needs room at several primaries at once. If many compete for the last of a quota, the manager
         moves that room from one to the next, and they time out before any has all of it or is refused.
         """
         state = self.state
         total_bytes = self.total_bytes
-        if self.evictor.policy != "none" or total_bytes + growth <= NEARLY_FULL * self.quota_bytes:
+        if self.evictor.policy != "none" or total_bytes + growth <= NEARLY_FULL * self.max_bytes:
             return True
         transaction = split_internal(holder)[1]
         since_ms = state.now_ms - WAITER_MS
@@ -252,53 +255,48 @@ class Quota:
         if waiters and transaction not in waiters:
             own_share = len(self.evictor.primary.active) / state.settings.shards
             wanted_bytes = (growth + sum(size for size, _ in waiters.values())) / own_share  # at all primaries
-            if total_bytes + wanted_bytes > self.quota_bytes:
+            if total_bytes + wanted_bytes > self.max_bytes:
                 return False
         if transaction in waiters or len(waiters) < MAX_WAITERS:
             waiters[transaction] = growth, state.now_ms
         return True
 
-    def waits_for_reservations(self, growth: int, holder: bytes) -> bool:
-        """Return whether a write that was just told to wait can get room only once another transaction has aborted."""
-        reserved = self.reservations.reserved_by_others(holder)
-        return reserved > 0 and self.total_bytes + reserved + growth > self.quota_bytes and not self.evictor.has_victims
-
-    def waits_for_locks(self, growth: int) -> bool:
-        """Return whether a write that was just told to wait can get room only by the eviction of locked keys."""
-        is_full = self.total_bytes + growth > self.quota_bytes
+    def _waits_for_locks(self, growth: int) -> bool:
+        is_full = self.total_bytes + growth > self.max_bytes
         return is_full and self.evictor.has_only_pinned and not self._others_may_evict()
 
     def admit_short_lived(self, shard: int, key: Key, growth: int) -> int:
         """Like `admit`, for a short-lived collection. Its writes evict nothing, and may wait for the trimmer."""
         if not self.state.key_rules.is_trimmed_by_size(key):
-            if growth <= 0 or self._lacking_bytes(growth) <= SHORT_LIVED_SHARE * self.quota_bytes:
+            if growth <= 0 or self._lacking_bytes(growth) <= SHORT_LIVED_SHARE * self.max_bytes:
                 return wire.OK
             return self.refuse()
-        if growth > self.quota_bytes:
+        if growth > self.max_bytes:
             return self.refuse()
         size = short_lived.stored_bytes(self.state, shard, key)
-        if size + growth <= self.quota_bytes or size <= short_lived.kept_bytes(self.state, key):
+        if size + growth <= self.max_bytes or size <= short_lived.kept_bytes(self.state, key):
             return wire.OK
         short_lived.hasten_trimmer(self.state, shard, key)
         return wire.BUSY
 
-    def admit_for_worker(self, growth: int, excess: float, holder: bytes | None = None) -> bool:
-        """Return whether a write may exceed the allowance, because the namespace is full and cannot evict.
+    def borrowed_bytes(self, growth: int, holder: bytes | None = None) -> float:
+        """Return by how much the namespace would exceed its quota after a write, as far as this node knows."""
+        return self.total_bytes + self.reservations.reserved_by_others(holder) + growth - self.max_bytes
 
-        `excess` is the part of `WORKER_SHARE` that it may use, which is 0 unless it comes from a worker or moves data.
-        """
-        if not excess:
-            return False
+    def lends(self, growth: int, excess: float, holder: bytes | None) -> bool:
+        """Also limit the excess over this primary's allowance, because its figure of the others' bytes may be old."""
+        is_within_share = self._lacking_bytes(growth, holder) <= excess * self.worker_bytes
+        return is_within_share and super().lends(growth, excess, holder)
+
+    def _can_supply(self, growth: int, holder: bytes | None) -> bool:
         lacking = self._lacking_bytes(growth, holder)
         if self.evictor.evictable_bytes(lacking, is_for_quota=True) >= lacking:
-            return False
-        total_share = (self.total_bytes + self.reservations.reserved_by_others(holder) + growth) / self.quota_bytes
-        share = excess * WORKER_SHARE
-        return lacking <= share * self.quota_bytes and NEARLY_FULL < total_share <= 1 + share
+            return True
+        return self.borrowed_bytes(growth, holder) <= (NEARLY_FULL - 1) * self.max_bytes  # other primaries have room
 
     def may_put_back(self, growth: int) -> bool:
         """Return whether popped items may return although other writes have taken their room."""
-        most_bytes = max(self.allowed_bytes + PUT_BACK_SHARE * self.quota_bytes, self._peak_bytes)
+        most_bytes = max(self.allowed_bytes + PUT_BACK_SHARE * self.max_bytes, self._peak_bytes)
         return self.evictor.own_bytes + growth <= most_bytes
 
     def _needed_bytes(self, growth: int, holder: bytes | None) -> int:
@@ -324,25 +322,24 @@ class Quota:
         self._ceiling_bytes = max(allowed_bytes, own_bytes)
         return allowed_bytes
 
-    def _want(self, growth: int, holder: bytes | None) -> None:
-        """Make room for a write that does not fit, until it stops being repeated."""
+    def _want(self, growth: int, holder: bytes | None, unapplied: int = 0) -> None:
         now_ms = self.state.now_ms
         if not self._wanted_bytes or now_ms >= self._wanted_until_ms:
-            self._wanted_bytes = 0
-            self._approved_bytes = 0
+            self._end_wait()
             self._wanted_since_ms = now_ms
         elif growth > self._wanted_bytes and self._lacking_bytes(self._wanted_bytes) <= 0:
             self._wanted_since_ms = now_ms  # the earlier writes have their room, so their wait is over
-        self._wanted_bytes = max(self._wanted_bytes, growth)
-        self._wanted_until_ms = now_ms + WANTED_MS
+        super()._want(growth, holder)
         if self.evictor.policy != "none":
             # The whole growth is asked for. The manager may expect this primary to evict all that it uses, but a
             # reservation cannot be evicted.
             self.state.timer.request()
-        elif holder is not None:
-            # The manager counts what the transaction has reserved as used already.
-            growth -= self.reservations.reserved_by(holder)
-        self._ask(growth)
+            self._ask(growth)
+            return
+        # The manager counts what a transaction has reserved as used already.
+        self._ask(growth if holder is None else growth - self.reservations.reserved_by(holder))
+        if self._has_waited():
+            self.tallies.bid(self._needed_bytes(unapplied + growth, holder))
 
     def _ask(self, growth: int) -> None:
         """Ask the manager for the room for a write."""
@@ -365,34 +362,33 @@ class Quota:
 
     # --- eviction -----------------------------------------------------------------------------------------------------
 
-    def evict_for(self, growths: list[int], spared: Set[Key], holder: bytes | None = None) -> None:
-        """Evict keys other than `spared`, if the policy allows it, so that writes with these growths are admitted.
+    @property
+    def _request_bytes(self) -> float:
+        return REQUEST_SHARE * self.allowed_bytes
 
-        Evictions take versions, so this must precede the allocation of the writes' versions.
-        """
-        if self.evictor.policy == "none" or self.state.wal.disk.is_full:
-            return
-        possible = [growth for growth in growths if 0 < growth <= self.quota_bytes]
-        for need in leading_sums(possible, REQUEST_SHARE * self.allowed_bytes):
-            lacking = self._lacking_bytes(need, holder)
-            if lacking <= 0:
-                return
-            self._spared = spared
-            plan = self.plan(need, spared, holder)
-            if plan is Plan.REFUSE:
-                continue
-            if plan is not Plan.WAIT:
-                self._ask(need)
-            if plan in EVICTING:
-                self._evict(lacking, EVICTED_AT_ONCE, spared)
-            if plan in (Plan.ASK, Plan.EVICT_ANYWHERE) and self._has_waited():
-                self._raise_allowance(need, holder)
-            return
+    def _may_evict_for(self, growth: int) -> bool:
+        return self.evictor.policy != "none" and growth <= self.max_bytes
+
+    def _make_room(self, growth: int, spared: Set[Key], holder: bytes | None) -> bool:
+        lacking = self._lacking_bytes(growth, holder)
+        if lacking <= 0:
+            return True
+        self._spared = spared
+        plan = self.plan(growth, spared, holder)
+        if plan is Plan.REFUSE:
+            return False
+        if plan is not Plan.WAIT:
+            self._ask(growth)
+        if plan in EVICTING:
+            self._evict(lacking, EVICTED_AT_ONCE, spared)
+        if plan in (Plan.ASK, Plan.EVICT_ANYWHERE) and self._has_waited():
+            self._raise_allowance(growth, holder)
+        return True
 
     def _raise_allowance(self, growth: int, holder: bytes | None) -> None:
         """Take the room for a write without the manager, unless the namespace already exceeds its quota."""
         needed = self._needed_bytes(growth, holder)
-        if self.allowed_bytes < needed <= self.quota_bytes and self.total_bytes <= self.quota_bytes:
+        if self.allowed_bytes < needed <= self.max_bytes and self.total_bytes <= self.max_bytes:
             self.state.quotas.raise_allowance(self.name, needed)
             self.state.counters["allowances raised without the manager"] += 1
 
@@ -410,7 +406,7 @@ class Quota:
     def evicts_in_ticks_for(self, growth: int) -> bool:
         """Have the next ticks evict for a write, if that is all it lacks. Return whether the write should wait."""
         lacking = self._lacking_bytes(growth)
-        if growth > REQUEST_SHARE * self.allowed_bytes or self.is_exceeded or lacking <= 0:
+        if growth > self._request_bytes or self.is_exceeded or lacking <= 0:
             return False
         plan = self._planner.choose(growth, lacking, frozenset(), None, None)
         if plan is Plan.EVICT_HERE:
@@ -425,12 +421,9 @@ class Quota:
         self._peak_bytes = max(self._peak_bytes, evictor.own_bytes)
         if self.reservations:
             self.reservations.update()
+        self._forget_old_waits()
         if now_ms >= self._wanted_until_ms:
-            self._wanted_bytes = 0
-            self._approved_bytes = 0
             self._spared = ()
-        if now_ms >= self._kept_until_ms:
-            self._kept = frozenset()
         if now_ms >= self._unsettled_until_ms:
             self._newest = frozenset()
         if evictor.policy == "none":
@@ -449,7 +442,7 @@ class Quota:
     def _spared_in_tick(self, *, is_wanted: bool) -> Container[Key]:
         """Return the keys that a tick must not evict. `is_wanted` means that it evicts for a write that waits here."""
         # The keys that are being written go last, because the other primaries may have keys that are used less.
-        fits_quota = is_wanted and self.total_bytes + self._approved_bytes <= self.quota_bytes
+        fits_quota = is_wanted and self.total_bytes + self._approved_bytes <= self.max_bytes
         spared = self._spared if self._others_may_evict() or fits_quota else self._kept
         if not self._newest or is_wanted:
             return spared
@@ -474,7 +467,7 @@ class Quota:
             return 0
         if self._shrinking_since_ms is None:
             self._shrinking_since_ms = now_ms
-        is_unsettled = now_ms < self._unsettled_until_ms + wait_ms(self.state)  # see `expect_transaction`
+        is_unsettled = now_ms < self._unsettled_until_ms + wait_ms(self.state)  # see `may_hold`
         kept_share = 1 if is_unsettled and not wanted else NEARLY_FULL
         return min(excess, self._planner.surplus_bytes(wanted, self._shrinking_since_ms, kept_share))
 

@@ -1,7 +1,8 @@
-"""Keep room in a quota for the transactions that have been admitted, but are not applied yet (SAFETY 60).
+"""Record by how much the transactions that are not applied yet will grow in a budget (SAFETY 60).
 
-The bytes of a namespace include neither intents nor members that are written ahead. A primary therefore *reserves*
-their growth, so that other writes cannot use the same room, and a prepared transaction can commit within the quota.
+The bytes of a namespace include neither intents nor members that are written ahead. A quota therefore *reserves* their
+growth, so that other writes cannot use the same room, and a prepared transaction can commit within the quota. The other
+budgets only add up the growth of a transaction in its shards.
 
 A reservation lasts as long as its record or intent is prepared or lists members that are written ahead. It is not
 replicated: a new primary commits what it finds prepared, even if that exceeds the quota.
@@ -9,13 +10,25 @@ replicated: a new primary commits what it finds prepared, even if that exceeds t
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from typing import Final
+
 from zkv.core.keys import internal_key, split_internal
-from zkv.core.node.storage.locks import Locks
+from zkv.core.node.storage.locks import Locks, OpenTransaction
 from zkv.core.protocol.steps import LOCKED
+
+MIN_FORGOTTEN: Final = 64
+"""`add` forgets the transactions that have ended once their number has doubled, and has grown by at least this."""
+
+
+def intents_of(locks: Locks, key: bytes) -> Iterator[OpenTransaction]:
+    """Yield the record and intents that this node stores for the transaction with the internal key `key`."""
+    transaction = split_internal(key)[1]
+    return filter(None, (locks.find(shard, internal_key(shard, transaction)) for shard in locks.by_shard))
 
 
 class Reservations:
-    """The growth of the open transactions in one namespace at one primary. Each `key` is an internal key."""
+    """The growth of the open transactions in one budget at one primary. Each `key` is an internal key."""
 
     def __init__(self, locks: Locks) -> None:
         self._locks = locks
@@ -25,12 +38,15 @@ class Reservations:
         """The transactions whose growth is yet to be admitted (see `execution.room`). They reserve nothing."""
         self.bytes = 0
         """The reserved room. It includes the transactions that have ended since the last `update`."""
+        self._most_transactions = MIN_FORGOTTEN
 
     def __bool__(self) -> bool:
         return bool(self._growths)
 
     def add(self, key: bytes, growth: int, *, is_postponed: bool = False) -> None:
         """Record the growth of a transaction in one shard. The caller must store its record or intent at once."""
+        if len(self._growths) > self._most_transactions:
+            self.update()
         shard, transaction = split_internal(key)
         self.bytes -= self.reserved_by(key)
         self._growths[transaction] = self._open_growths(transaction) | {shard: growth}
@@ -79,6 +95,7 @@ class Reservations:
         """Forget the records and intents that have been applied or discarded."""
         remaining = {name: self._open_growths(name) for name in self._growths}
         self._growths = {name: growths for name, growths in remaining.items() if growths}
+        self._most_transactions = 2 * len(self._growths) + MIN_FORGOTTEN
         self._postponed.intersection_update(self._growths)
         admitted = (growths for name, growths in self._growths.items() if name not in self._postponed)
         self.bytes = sum(max(0, sum(growths.values())) for growths in admitted)

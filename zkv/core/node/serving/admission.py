@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
 from zkv.core.node.execution.validation import limit_details
-from zkv.core.node.memory.memory_limit import MemoryLimit
+from zkv.core.node.memory.budgets import Budgets
 from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import REPLIES_LIMIT, Primary
 from zkv.core.node.requests.replies import PendingReply
@@ -31,10 +31,10 @@ Execute = Callable[[ClientRequest, PendingReply, Sequence[int]], dict[ReplicaGro
 class Admission:
     """Admits the operations that a node executes as the primary of their shards."""
 
-    def __init__(self, primary: Primary, memory: MemoryLimit, deduplicator: Deduplicator, scan_pace: ScanPace) -> None:
+    def __init__(self, primary: Primary, budgets: Budgets, deduplicator: Deduplicator, scan_pace: ScanPace) -> None:
         self.state = primary.state
         self.primary = primary
-        self.memory = memory
+        self.budgets = budgets
         self.deduplicator = deduplicator
         self._scan_pace = scan_pace
         self._expiry = self.state.storage.store.expiry
@@ -121,7 +121,7 @@ class Admission:
         chosen = []
         for position, shard in enumerate(reply.shards):
             if position in request.too_large:  # this refusal does not depend on any state
-                reply.values[position] = limit_details(wire.TOO_LARGE, self.memory)
+                reply.values[position] = limit_details(wire.TOO_LARGE, self.budgets)
                 reply.set_status(position, wire.TOO_LARGE)
                 continue
             status = self._shard_status(shard, request.routed_by, full, writes=reply.writes)

@@ -23,10 +23,9 @@ from math import inf
 from typing import Final, NamedTuple
 
 from zkv.core.namespaces import common_owner
-from zkv.core.node.entries.sizes import size_of_all
 from zkv.core.node.entries.stored import is_tombstone
 from zkv.core.node.memory.evictor import EVICTED_PER_TICK
-from zkv.core.node.memory.growth import MAX_ENTRY_OVERHEAD, size_in_quota
+from zkv.core.node.memory.growth import most_growth, size_in_quota
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.admission import Admission
 
@@ -50,7 +49,7 @@ class BulkPuts:
     def __init__(self, admission: Admission) -> None:
         self.state = admission.state
         self.primary = admission.primary
-        self.memory = admission.memory
+        self.budgets = admission.budgets
         self._admission = admission
         self._store = self.state.storage.store
         self._debts = self.state.storage.debts
@@ -69,24 +68,24 @@ class BulkPuts:
 
     def _growth_in_full_cache(self, request: ClientRequest) -> Growth | None:
         """Return the growth of a put if it has many new keys and may need evictions."""
-        memory = self.memory
+        budgets = self.budgets
         keys = request.keys
         values = request.values or ()
-        if not (memory.is_active and memory.policies.has_policy) or self.state.wal.disk.is_full:
+        if not (budgets.is_active and budgets.policies.has_policy) or self.state.wal.disk.is_full:
             return None
         namespace = common_owner(keys)
-        quota = memory.policies.quotas.get(namespace)
-        bound = size_of_all(values) + size_of_all(keys) + 2 * MAX_ENTRY_OVERHEAD * len(keys)
-        if memory.has_room(bound) and (quota is None or quota.has_room(bound)):
+        quota = budgets.policies.quotas.get(namespace)
+        bound = most_growth(keys, values)
+        if budgets.has_room(bound) and (quota is None or quota.has_room(bound)):
             return None
         are_new = map(is_tombstone, self._store.entries(request.shards, keys))
         rows = list(compress(zip(keys, values, request.expiries or repeat(0), strict=False), are_new))
         if len(rows) <= MANY_KEYS:
             return None
-        if quota is None and memory.policies.quotas:  # one of several quotas may refuse its keys
-            rows = [row for row in rows if memory.policies.quota_of(row[0]) is None]
+        if quota is None and budgets.policies.quotas:  # one of several quotas may refuse its keys
+            rows = [row for row in rows if budgets.policies.quota_of(row[0]) is None]
         quota_bytes = 0 if quota is None else sum(size_in_quota(key, value) for key, value, _ in rows)
-        memory_bytes = sum(memory.size_of_new(*row) for row in rows) if memory.limited else 0
+        memory_bytes = sum(budgets.memory.size_of_new(*row) for row in rows) if self.state.storage.limit_bytes else 0
         return Growth(namespace, quota_bytes, memory_bytes)
 
     def _waits(self, shards: Sequence[int], growth: Growth | None) -> bool:
@@ -108,15 +107,15 @@ class BulkPuts:
         """Keep evictions and further paced puts out of this step. The next one follows at once."""
         self._taken_ms = self.state.now_ms
         self._counter = counter
-        self.memory.skip_tick()
+        self.budgets.memory.skip_tick()
 
     def _evicts_for(self, growth: Growth) -> bool:
         """Have the next ticks evict for a put if it lacks room. Return whether it should wait for that."""
-        quota = self.memory.policies.quotas.get(growth.namespace)  # the quota may be removed during the wait
+        quota = self.budgets.policies.quotas.get(growth.namespace)  # the quota may be removed during the wait
         if quota is not None and not quota.has_room(growth.quota_bytes):
-            fits_node = self.memory.will_have_room(growth.memory_bytes, frozenset())
+            fits_node = self.budgets.memory.will_have_room(growth.memory_bytes, frozenset())
             return fits_node and quota.evicts_in_ticks_for(growth.quota_bytes)
-        return self.memory.evicts_in_ticks_for(growth.memory_bytes)
+        return self.budgets.memory.evicts_in_ticks_for(growth.memory_bytes)
 
     def _has_lagging_backup(self, shards: Sequence[int], counter: int) -> bool:
         """Return whether writes up to `counter` are in a backlog. Later writes do not count, so the wait ends."""

@@ -17,10 +17,10 @@ from zkv.core.node.entries.sizes import size_of
 from zkv.core.node.execution import drafts
 from zkv.core.node.execution.drafts import Draft
 from zkv.core.node.execution.replacement import Replacement
-from zkv.core.node.execution.room import admit_put_back, admit_writes, use_keys
+from zkv.core.node.execution.room import admit_writes, use_keys
 from zkv.core.node.execution.staging import Failed, Staging
+from zkv.core.node.memory.budgets import Budgets
 from zkv.core.node.memory.expiration import Expiration
-from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES, PendingReply
 from zkv.core.node.requests.request import ClientRequest
@@ -48,7 +48,7 @@ _JOINABLE: Final = operations.COLLECTION, operations.SERIES, operations.REPLACE
 class CollectionExecutor:
     """Executes the admitted calls on the collections of one node. Each is applied like a step (SAFETY 42, 50)."""
 
-    def __init__(self, writes: StepWriter, expiration: Expiration, memory: MemoryLimit) -> None:
+    def __init__(self, writes: StepWriter, expiration: Expiration, budgets: Budgets) -> None:
         self.state = writes.state
         self._store = self.state.storage.store
         self._locks = self.state.storage.store.locks
@@ -56,7 +56,7 @@ class CollectionExecutor:
         self.primary = writes.primary
         self.writes = writes
         self.expiration = expiration
-        self.memory = memory
+        self.budgets = budgets
         self.drafts = writes.drafts
         self._handled_bytes = 0
         """The work of the current request. Beyond a limit, its further calls are refused."""
@@ -71,7 +71,7 @@ class CollectionExecutor:
         self._handled_bytes = 0
         joined = None
         if len(request.keys) > 1 and request.op in _JOINABLE:
-            joined = JoinedCalls(self.writes, self.expiration, self.memory, request)
+            joined = JoinedCalls(self.writes, self.expiration, self.budgets, request)
         self._joined = joined
         for at in chosen:
             shard = reply.shards[at]
@@ -113,8 +113,8 @@ class CollectionExecutor:
         if self._joined:
             self._joined.make_way(key, request.values[at])
         # Eviction must know which keys are used, and an entry that is due must expire before the call sees it.
-        must_note_access = self.memory.is_active or self.expiration.is_behind
-        if must_note_access and not use_keys(self.expiration, self.memory, shard, [key]):
+        must_note_access = self.budgets.is_active or self.expiration.is_behind
+        if must_note_access and not use_keys(self.expiration, self.budgets, shard, [key]):
             raise Failed(wire.BUSY)  # the key is due to expire, but locked
         if request.op == operations.DRAFT:
             return self._packed(self._continue_draft(request.client, shard, key, request.values[at]))
@@ -133,7 +133,7 @@ class CollectionExecutor:
     def _stage_and_apply(self, shard: int, request: ClientRequest, at: int, ops: Sequence[Op]) -> Any:
         """Evaluate `ops`, apply their writes or add them to `_joined`, and return the packed result."""
         writes = request.op in operations.WRITES
-        staging = Staging(self.primary, self.memory, shard, is_dry=not writes)
+        staging = Staging(self.primary, self.budgets, shard, is_dry=not writes)
         results = None
         if request.op in operations.ALL_SERIES:
             results = self._evaluate_series(staging, ops)
@@ -149,8 +149,8 @@ class CollectionExecutor:
         if writes and staging.rows and not joined:
             if staging.pops and not self._sessions.has_room_for_pop(request.client, request.batch):
                 raise Failed(wire.BUSY, busy_cause=TOO_MANY_POPPED)
-            if self.memory.is_active:
-                self._admit(staging, request, at)
+            if self.budgets.is_active:
+                admit_writes(self.budgets, staging, staging.rows, [request.keys[at]], puts_back=_puts_back(request, at))
         if results is not None:
             result = StepResult(self.writes.next_version(shard), results)
         packed = self._packed(result)
@@ -168,7 +168,7 @@ class CollectionExecutor:
 
     def _replace(self, shard: int, request: ClientRequest, at: int, op: Op) -> Any:
         """Apply one instalment of a load, and return the packed generation of the collection that it builds."""
-        replacement = Replacement(self.primary, self.memory, shard, op.key)
+        replacement = Replacement(self.primary, self.budgets, shard, op.key)
         expires_ms = self.state.cluster_ms + op.ttl_ms if op.ttl_ms else 0
         try:
             rows, generation = replacement.prepare(op.value, expires_ms)
@@ -182,13 +182,6 @@ class CollectionExecutor:
             self._joined.apply()  # they have lower versions
         writer = Writer(request.client, request.batch, request.watermark, request.index_at(at))
         return self.writes.apply(writer, shard, rows, result)
-
-    def _admit(self, staging: Staging, request: ClientRequest, at: int) -> None:
-        """Raise `Failed` unless there is room for the staged writes of a call."""
-        if _puts_back(request, at):
-            admit_put_back(self.memory, staging, [request.keys[at]])
-        else:
-            admit_writes(self.memory, staging, staging.rows, [request.keys[at]])
 
     def _evaluate_series(self, staging: Staging, ops: Sequence[Op]) -> list[tuple[int, int, Any]]:
         """Stage the first operations, at least one, and return their results. One that fails changes nothing."""
@@ -227,7 +220,7 @@ class CollectionExecutor:
             if call.start:  # the request lacks the earlier writes, so the client must send them all again
                 self.state.counters["drafts missed"] += 1
                 raise Failed(wire.UNMET)
-            draft = Draft(Staging(self.primary, self.memory, shard, is_dry=True), base)
+            draft = Draft(Staging(self.primary, self.budgets, shard, is_dry=True), base)
         staging = draft.staging
         rows = len(staging.rows)
         lacking = writes[draft.count - call.start :]

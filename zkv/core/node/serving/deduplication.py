@@ -16,7 +16,7 @@ from zkv.core import operations
 from zkv.core.limits import NEW_SESSIONS
 from zkv.core.node.entries.sizes import size_of_all
 from zkv.core.node.execution.validation import limit_details
-from zkv.core.node.memory.memory_limit import MemoryLimit
+from zkv.core.node.memory.budgets import Budgets
 from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.requests.replies import PendingReply
@@ -49,12 +49,12 @@ def _is_outdated(result: NoOpResult, after: int) -> bool:
 class Deduplicator:
     """Recognises retries and duplicates of writes at a primary, and stores what their replies need."""
 
-    def __init__(self, state: NodeState, primary: Primary, memory: MemoryLimit) -> None:
+    def __init__(self, state: NodeState, primary: Primary, budgets: Budgets) -> None:
         self.state = state
         self._storage = state.storage
         self._sessions = state.storage.sessions
         self.primary = primary
-        self.memory = memory
+        self.budgets = budgets
         self._session_limiter = TokenBuckets(NEW_SESSIONS, SESSION_RETRY_MS)
 
     def open_session(self, request: ClientRequest, reply: PendingReply) -> tuple[Session | None, int]:
@@ -159,7 +159,7 @@ class Deduplicator:
         reply.versions[position] = reply.seen[position] = stored_result.version
         reply.values[position] = stored_result.result
         if stored_result.status:
-            reply.values[position] = limit_details(stored_result.status, self.memory, request.keys[position])
+            reply.values[position] = limit_details(stored_result.status, self.budgets, request.keys[position])
             reply.set_status(position, stored_result.status)
         return True
 

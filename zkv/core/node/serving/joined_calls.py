@@ -15,9 +15,9 @@ from typing import Any
 from zkv.core import operations
 from zkv.core.node.entries.sizes import size_of
 from zkv.core.node.execution.staging import Row
+from zkv.core.node.memory.budgets import Budgets
 from zkv.core.node.memory.expiration import Expiration
 from zkv.core.node.memory.growth import MAX_ENTRY_OVERHEAD
-from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.storage.locks import Key
 from zkv.core.node.transactions.step_writer import StepWriter
@@ -31,10 +31,10 @@ from zkv.core.protocol.steps import Op
 class JoinedCalls:
     """The writes of one request that have their versions, but are not applied yet."""
 
-    def __init__(self, writes: StepWriter, expiration: Expiration, memory: MemoryLimit, request: ClientRequest) -> None:
+    def __init__(self, writes: StepWriter, expiration: Expiration, budgets: Budgets, request: ClientRequest) -> None:
         self._writes = writes
         self._expiration = expiration
-        self._memory = memory
+        self._budgets = budgets
         self._request = request
         self._rows: list[tuple[Any, ...]] = []
         """Each has the columns of a `WritesPart`."""
@@ -45,7 +45,7 @@ class JoinedCalls:
 
     def make_way(self, key: Key, ops: Sequence[Op]) -> None:
         """Apply the rows if the evaluation of these operations might read them, or remove entries."""
-        if key in self.versions or self._expiration.is_behind or self._memory.state.key_rules.is_short_lived(key):
+        if key in self.versions or self._expiration.is_behind or self._budgets.state.key_rules.is_short_lived(key):
             self.apply()
         for op in ops:
             if op.op == operations.COLLECTION and VERBS[op.value[0]].kind not in inline.KINDS:
@@ -55,7 +55,7 @@ class JoinedCalls:
 
     def _is_independent(self, instalment: Instalment) -> bool:
         """Return whether the evaluation of an instalment depends only on its key, and evicts nothing."""
-        if self._memory.is_active:  # its admission must see the memory that the waiting rows take
+        if self._budgets.is_active:  # its admission must see the memory that the waiting rows take
             return False
         is_whole = instalment.is_last and not instalment.number
         first_verb = instalment.calls[0][0]
@@ -63,15 +63,15 @@ class JoinedCalls:
 
     def admit(self, rows: Sequence[Row]) -> bool:
         """Return whether the staged rows of a call or series may be added, because they certainly have room."""
-        memory = self._memory
+        budgets = self._budgets
         (key, header, _) = rows[-1]
         # Only a call that writes nothing but the header of an inline collection can be joined.
         if not inline.is_inline(header) or any(row[0] != key for row in rows):
             return False
-        if not memory.is_active:
+        if not budgets.is_active:
             return True
         self._bytes += MAX_ENTRY_OVERHEAD + size_of(key) + size_of(header)
-        return not memory.policies.quota_of(key) and memory.has_room(self._bytes)
+        return not budgets.policies.quota_of(key) and budgets.has_room(self._bytes)
 
     def add(self, at: int, shard: int, rows: Sequence[Row], result: bytes) -> None:
         """Add the admitted rows of the operation at a position."""

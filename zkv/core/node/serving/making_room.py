@@ -10,11 +10,11 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from zkv.core import operations
-from zkv.core.node.entries.sizes import size_of, size_of_all
+from zkv.core.node.entries.sizes import size_of
 from zkv.core.node.entries.stored import SPILLED, Entry, unpack_entry
-from zkv.core.node.memory.growth import MAX_ENTRY_OVERHEAD
-from zkv.core.node.memory.memory_limit import MemoryLimit
-from zkv.core.node.memory.quota import Quota
+from zkv.core.node.memory.budget import Budget
+from zkv.core.node.memory.budgets import Budgets
+from zkv.core.node.memory.growth import most_growth
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.state import NodeState
@@ -24,49 +24,45 @@ Write = tuple[int, Key, tuple[Any, int], tuple[Any, int]]
 """The shard, the key, and its old and new (value, expiry)."""
 
 
-def make_room(memory: MemoryLimit, request: ClientRequest, chosen: Sequence[int]) -> bool:
+def make_room(budgets: Budgets, request: ClientRequest, chosen: Sequence[int]) -> bool:
     """Evict entries if the chosen operations need room. Return whether all of their puts are admitted."""
     keys = request.keys
-    policies = memory.policies
     if not chosen or not request.writes:
         return True
     if request.values is None and request.expiries is None:  # it brings nothing to store
         return True
-    overhead = MAX_ENTRY_OVERHEAD * len(keys)
-    # An upper bound on the growth lets most requests skip the evaluation below.
-    bound = size_of_all(request.values or ()) + size_of_all(keys) + overhead
-    quotas = policies.by_quota(keys, chosen) if policies.quotas else {}
-    full = [quota for quota in quotas if not quota.has_room(bound + overhead)]
-    fits_node = memory.has_room(bound)
-    if fits_node and not full:
+    bound = most_growth(keys, request.values or ())  # this lets most requests skip the evaluation below
+    positions: dict[Budget, Sequence[int]] = dict.fromkeys(budgets.of(None), chosen)
+    if budgets.policies.quotas:
+        positions.update(budgets.policies.by_quota(keys, chosen).items())
+    full = [budget for budget in positions if not budget.has_room(bound)]
+    if not full:
         return True
-    writes = dict(expected_writes(memory.state, request, chosen))
+    memory = budgets.memory
+    writes = dict(expected_writes(budgets.state, request, chosen))
     spared = set(keys)
-    count = len(writes)
-    growths = {} if fits_node else {at: memory.growth(*write) for at, write in writes.items()}
-    for quota in full:
-        in_quota = {at: quota.growth(*writes[at]) for at in quotas[quota] if at in writes}
-        # The quota evicts only for the writes for which the node will have room too.
-        possible = [
-            size for at, size in in_quota.items() if fits_node or memory.will_have_room(growths[at], {keys[at]})
-        ]
-        quota.evict_for(possible, spared)
-        for at in _without_room(quota, in_quota):
-            del writes[at]  # it will not be executed now, so the node must not evict for it
-    if not fits_node:
-        needed = [growths[at] for at in writes if growths[at] > 0]
-        memory.evict_for(needed, spared)
-        fits_node = memory.has_room(sum(needed))
-    return fits_node and len(writes) == count
+    has_room = True
+    full.sort(key=lambda budget: budget is memory)  # the evictions of a quota free memory too
+    for budget in full:
+        growths = {at: budget.growth(*writes[at]) for at in positions[budget] if at in writes}
+        possible = list(growths)
+        if memory in full and budget is not memory:  # it evicts only for the writes that will have memory too
+            possible = [at for at in growths if memory.will_have_room(memory.growth(*writes[at]), {keys[at]})]
+        budget.evict_for([growths[at] for at in possible], spared)
+        if budget.has_room(sum(growth for growth in growths.values() if growth > 0)):
+            continue
+        has_room = False
+        if budget is not full[-1]:
+            for at in _without_room(budget, growths):
+                del writes[at]  # it may not be executed now, so no other budget must evict for it
+    return has_room
 
 
-def _without_room(quota: Quota, growths: dict[int, int]) -> Iterator[int]:
-    """Yield the positions of the writes that do not fit into the quota now."""
-    if quota.has_room(sum(growth for growth in growths.values() if growth > 0)):
-        return
+def _without_room(budget: Budget, growths: dict[int, int]) -> Iterator[int]:
+    """Yield the positions of the writes that do not fit into a budget now."""
     total = 0
     for at, growth in growths.items():
-        if growth > 0 and not quota.has_room(total + growth):
+        if growth > 0 and not budget.has_room(total + growth):
             yield at
         else:
             total += max(growth, 0)

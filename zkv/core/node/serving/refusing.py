@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from zkv.core import operations
 from zkv.core.node.execution.validation import limit_details
-from zkv.core.node.memory.memory_limit import MemoryLimit
+from zkv.core.node.memory.budgets import Budgets
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.serving.deduplication import Deduplicator
@@ -19,10 +19,10 @@ from zkv.core.protocol import messages, wire
 class Refuser:
     """Sends the refusals of one node."""
 
-    def __init__(self, state: NodeState, deduplicator: Deduplicator, memory: MemoryLimit) -> None:
+    def __init__(self, state: NodeState, deduplicator: Deduplicator, budgets: Budgets) -> None:
         self.state = state
         self._deduplicator = deduplicator
-        self._memory = memory
+        self._budgets = budgets
 
     def refuse(self, request: ClientRequest, reply: PendingReply, refusal: Refuse) -> None:
         """Refuse a request as decided. Record the attempt of a write, so that no delayed duplicate is executed."""
@@ -33,7 +33,7 @@ class Refuser:
         if refusal.reason is Reason.FAR_DEADLINE:
             reply.deadline_ms = state.now_ms + state.settings.session_ttl_ms  # how long the refusal is remembered
         if status == wire.NO_ROOM:
-            details = limit_details(wire.NO_ROOM, self._memory)
+            details = limit_details(wire.NO_ROOM, self._budgets)
             value = [0, details] if request.op in operations.PACKED else details
             reply.values = [value] * len(reply.shards)
         if reply.writes and refusal.reason is not Reason.LATE:  # the duplicates of a late request are late too

@@ -121,10 +121,6 @@ class OpenTransaction:
         """Whether the `Resolver` has passed that request on."""
         self.finished: set[int] = set()
         """The participants that have told the `Resolver` that they have finished."""
-        self.growth = 0
-        """The memory that applying it will add. Only the primary that has prepared it knows this, if it has a limit."""
-        self.is_postponed = False
-        """Whether that growth is yet to be admitted (see `execution.room`)."""
 
     @property
     def intent(self) -> Intent:

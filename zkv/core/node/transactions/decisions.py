@@ -13,7 +13,7 @@ from zkv.core import operations
 from zkv.core.node.execution import room
 from zkv.core.node.execution.staging import Failed
 from zkv.core.node.locks.blockers import Blocker, any_prepared, writers_under
-from zkv.core.node.memory.memory_limit import MemoryLimit
+from zkv.core.node.memory.budgets import Budgets
 from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.storage.locks import OpenTransaction
 from zkv.core.node.transactions.step_writer import RESOLVER, StepWriter, Writer
@@ -34,11 +34,11 @@ def may_discard(own: OpenTransaction) -> bool:
 class Decisions:
     """Ends the open transactions of one node."""
 
-    def __init__(self, writes: StepWriter, memory: MemoryLimit) -> None:
+    def __init__(self, writes: StepWriter, budgets: Budgets) -> None:
         self.state = writes.state
         self.primary = writes.primary
         self.writes = writes
-        self.memory = memory
+        self.budgets = budgets
         self._locks = self.state.storage.store.locks
         self.unreported: dict[tuple[int, bytes], int] = {}
         """(shard, internal key) -> home, of the records that were just committed and the intents that were just
@@ -67,7 +67,7 @@ class Decisions:
             raise Failed(wire.CONFLICT)
         if own.intent.home != shard:
             raise Failed(wire.CONFLICT)  # only the home decides
-        room.admit_commit(self.memory, key)
+        room.admit_commit(self.budgets, key)
         self.state.stats.commits += 1
         record = key, Intent(COMMITTED, shard, own.intent.participants).packed(), 0
         self.unreported[shard, key] = shard
@@ -81,7 +81,7 @@ class Decisions:
         if not may_finish(own, shard):
             return None
         self.unreported[shard, key] = own.intent.home
-        room.evict_for_committed(self.memory, key)
+        room.evict_for_committed(self.budgets, key)
         version = self.writes.next_version(shard)
         self.writes.apply(writer, shard, [*own.intent.rows, (key, None, 0)], version)
         return version

@@ -22,8 +22,8 @@ from zkv.core.node.execution import room
 from zkv.core.node.execution.parts import Parts, Result, owner_of_parts, result_of
 from zkv.core.node.execution.staging import Failed, Row, Staging
 from zkv.core.node.locks.lock_queue import LockQueue
+from zkv.core.node.memory.budgets import Budgets
 from zkv.core.node.memory.expiration import Expiration
-from zkv.core.node.memory.memory_limit import MemoryLimit
 from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.requests.replies import MAX_REPLY_BYTES, PendingReply
 from zkv.core.node.requests.request import ClientRequest
@@ -75,19 +75,14 @@ class StepExecutor:
     """Executes the admitted steps of one node."""
 
     def __init__(
-        self,
-        decisions: Decisions,
-        expiration: Expiration,
-        memory: MemoryLimit,
-        lock_queue: LockQueue,
-        dumps: DumpBarrier,
+        self, decisions: Decisions, expiration: Expiration, budgets: Budgets, lock_queue: LockQueue, dumps: DumpBarrier
     ) -> None:
         self.state = decisions.state
         self.primary = decisions.primary
         self.writes = decisions.writes
         self.decisions = decisions
         self.expiration = expiration
-        self.memory = memory
+        self.budgets = budgets
         self.lock_queue = lock_queue
         self.dumps = dumps
         self._locks = self.state.storage.store.locks
@@ -190,7 +185,7 @@ class StepExecutor:
         if returns_pops and not self._storage.sessions.has_room_for_pop(writer.client, writer.batch):
             raise Failed(wire.BUSY, busy_cause=TOO_MANY_POPPED)
         own_key = None if own is None else key
-        room.admit_writes(self.memory, staging, rows, used, own_key)
+        room.admit_writes(self.budgets, staging, rows, used, own_key)
         self.state.stats.commits += 1
         result = wire.pack(StepResult(self.writes.next_version(shard), results))
         if returns_pops:
@@ -214,18 +209,9 @@ class StepExecutor:
     ) -> None:
         """Store a prepared record or intent if there is room for it and for its writes. Raises `Failed`."""
         packed = intent.packed()
-        growth, _ = staging.growth(intent.rows)
-        keys = room.used_by(staging, used, key)
-        put_bytes = step.put_bytes or 0
-        room.reserve_in_quotas(self.memory, key, intent, staging, keys, put_bytes)
-        is_postponed = room.admit_intent(self.memory, key, intent, len(packed), growth, keys, put_bytes)
+        room.admit_intent(self.budgets, key, intent, len(packed), staging, used, step.put_bytes or 0)
         self.dumps.before_prepare(shard, intent.rows)
         self.writes.apply(writer, shard, [(key, packed, 0)], result)
-        prepared = self._locks.find(shard, key)
-        if prepared:
-            # These are not replicated, so a new primary does not have them.
-            prepared.growth = growth
-            prepared.is_postponed = is_postponed
 
     def _refuse_blocked(self, request: ClientRequest, shard: int, key: bytes) -> None:
         """Raise `Failed` for a step that needs the locks of others (SAFETY 44)."""
@@ -293,12 +279,12 @@ class StepExecutor:
         self, op: int | bytes, shard: int, key: bytes, step: TransactionStep, claim: Claim
     ) -> list[Key]:
         """Expire the entries that a step uses, before it is validated. Return the keys that must not be evicted."""
-        if not (self.memory.is_active or self.expiration.is_behind):
+        if not (self.budgets.is_active or self.expiration.is_behind):
             return []
         keys = [*claim.reads, *claim.writes]
         for low, high, length, _ in step.ranges:
             keys += self._store.index.select(shard, low, high, length + 1)
-        if not room.use_keys(self.expiration, self.memory, shard, keys):
+        if not room.use_keys(self.expiration, self.budgets, shard, keys):
             may_wait = self.lock_queue.may_wait(op, shard, key)
             raise Failed(wire.BUSY if may_wait else wire.CONFLICT)
         return keys
@@ -329,7 +315,7 @@ class StepExecutor:
     ) -> tuple[Staging, list[Row], list[Result], bool]:
         """Evaluate a step, or conclude its parts. The last item says whether the results may have popped items."""
         if step.staged is None:
-            staging = Staging(self.primary, self.memory, shard)
+            staging = Staging(self.primary, self.budgets, shard)
             results = self._evaluate(staging, step.ops)
             returns_pops = staging.pops and any(op.op == operations.COLLECTION and op.operand for op in step.ops)
             return staging, staging.rows, results, returns_pops
@@ -387,8 +373,8 @@ class StepExecutor:
             ahead = parts.due_rows()
             if ahead:
                 parts.staging.is_move = bool(step.is_move)
-                room.check_fits_cluster(self.memory, step.put_bytes or 0)
-                room.admit_ahead(self.memory, parts.staging, ahead, [*own.claim.reads, *own.claim.writes], key)
+                locked = [*own.claim.reads, *own.claim.writes]
+                room.admit_ahead(self.budgets, key, parts.staging, ahead, locked, step.put_bytes or 0)
                 parts.forget_due_rows()
                 count = 0
             else:
@@ -407,7 +393,7 @@ class StepExecutor:
         base = self._base_of_parts(writer, shard, key)
         parts = self.writes.drafts.take(owner_of_parts(key), base)
         if not staged:  # the first part, which replaces any earlier ones
-            return Parts(Staging(self.primary, self.memory, shard), base)
+            return Parts(Staging(self.primary, self.budgets, shard), base)
         if not isinstance(parts, Parts) or parts.count != staged:
             raise Failed(wire.CONFLICT)
         return parts

@@ -17,7 +17,7 @@ from zkv.core.node.collections.collection import Collection
 from zkv.core.node.collections.streams import ended_streams
 from zkv.core.node.collections.streams import verbs as streams
 from zkv.core.node.execution.staging import Failed, Staging
-from zkv.core.node.memory.memory_limit import MemoryLimit
+from zkv.core.node.memory.budgets import Budgets
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.storage.locks import Key
 from zkv.core.node.waits.interests import UNCOMMITTED, Interest, Subscription
@@ -49,11 +49,11 @@ def _is_reader(call: bytes | None) -> bool:
 class KeyInterests:
     """The interests of all clients in single keys."""
 
-    def __init__(self, primary: Primary, memory: MemoryLimit, watches: Watches) -> None:
+    def __init__(self, primary: Primary, budgets: Budgets, watches: Watches) -> None:
         self.state = primary.state
         self.watches = watches
         self._primary = primary
-        self._memory = memory
+        self._budgets = budgets
         self._storage = self.state.storage
         self._store = self.state.storage.store
         self.by_key: dict[Key, dict[KeyInterest, None]] = {}
@@ -137,7 +137,7 @@ class KeyInterests:
         cluster_ms = self.state.cluster_ms
         if not cluster_ms or 0 < self._store.expires_ms(shard, key) <= cluster_ms:
             return None  # the key may have expired (SAFETY 28)
-        staging = Staging(self._primary, self._memory, shard, is_dry=True)
+        staging = Staging(self._primary, self._budgets, shard, is_dry=True)
         try:
             return wire.pack(staging.evaluate(Op(operations.COLLECTION, key, read_call(call)))[2])
         except Failed:

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from zkv.core.limits import INTEREST_TOTAL_BYTES, SUBSCRIPTION_INTEREST_BYTES, WAITING_CLIENTS
 from zkv.core.node.cluster.manager_link import ManagerLink
-from zkv.core.node.memory.memory_limit import MemoryLimit
+from zkv.core.node.memory.budgets import Budgets
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.requests.replies import PendingReply
 from zkv.core.node.waits.interests import SILENT, UNCOMMITTED, Interest, ItemInterest, Round, Subscription
@@ -43,12 +43,12 @@ FULL_RETRY_MS: Final = 1000
 class Subscriptions:
     """The subscriptions of one node."""
 
-    def __init__(self, primary: Primary, memory: MemoryLimit, lines: ItemWaits, watches: Watches) -> None:
+    def __init__(self, primary: Primary, budgets: Budgets, lines: ItemWaits, watches: Watches) -> None:
         self.state = primary.state
         self.primary = primary
         self._lines = lines
         self._watches = watches
-        self._keys = KeyInterests(primary, memory, watches)
+        self._keys = KeyInterests(primary, budgets, watches)
         self._prefixes = PrefixInterests(watches)
         self._by_client: dict[int, Subscription] = {}
         self.awake: dict[Subscription, None] = {}

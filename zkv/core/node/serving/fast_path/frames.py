@@ -42,7 +42,7 @@ class FastPath:
         reads = self.reads = FastReads(primary, dispatcher.cache_grants, fragments)
         writes = self.writes = FastWrites(
             primary,
-            admission.memory,
+            admission.budgets,
             dispatcher.scans.dumps,
             lock_queue,
             dispatcher.guard,

@@ -75,8 +75,8 @@ class FastRequests:
         self._manager_link = manager_link
         self._serve_one = serve_one
         self._serve_several = serve_several
-        self._memory = admission.memory
-        self._policies = admission.memory.policies
+        self._budgets = admission.budgets
+        self._policies = admission.budgets.policies
         self._locks = state.storage.store.locks
         self._expiry = state.storage.store.expiry
         self._traffic = state.stats.traffic
@@ -114,7 +114,7 @@ class FastRequests:
         if op in STEPS:  # the keys within the step were recorded when it was executed
             return True
         if state.storage.limit_bytes or self._policies.quotas:
-            self._memory.record_access(shards, keys)
+            self._budgets.record_access(shards, keys)
         sampler = self._traffic.singles
         if is_single:
             sampler.countdown -= 1

@@ -15,8 +15,8 @@ from zkv.core.node.entries.stored import SPILLED, unpack_entry
 from zkv.core.node.execution.order import written_keys
 from zkv.core.node.execution.validation import ALWAYS_STORABLE, check_values
 from zkv.core.node.locks.lock_queue import LockQueue
-from zkv.core.node.memory.growth import MAX_ENTRY_OVERHEAD
-from zkv.core.node.memory.memory_limit import MemoryLimit
+from zkv.core.node.memory.budgets import Budgets
+from zkv.core.node.memory.growth import MAX_ENTRY_OVERHEAD, most_growth
 from zkv.core.node.replication.groups import ReplicaGroup
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.requests.fair_queue import QueuedFrame
@@ -44,7 +44,7 @@ class FastWrites:
     def __init__(
         self,
         primary: Primary,
-        memory: MemoryLimit,
+        budgets: Budgets,
         dumps: DumpBarrier,
         lock_queue: LockQueue,
         guard: Guard,
@@ -55,13 +55,13 @@ class FastWrites:
     ) -> None:
         state = self.state = primary.state
         self._primary = primary
-        self._memory = memory
+        self._budgets = budgets
         self._dumps = dumps
         self._lock_queue = lock_queue
         self._guard = guard
         self._step_handler = step_handler
         self._fragments = fragments
-        self._policies = memory.policies
+        self._policies = budgets.policies
         self._store = state.storage.store
         self._sessions = state.storage.sessions
         self._max_growth = 4 * max_frame_bytes + MAX_ENTRY_OVERHEAD
@@ -101,7 +101,7 @@ class FastWrites:
         if state.cache_leases.is_active and state.cache_leases.concerns(request.keys[0]):  # SAFETY 63
             return False
         is_limited = state.storage.limit_bytes or state.wal.disk.is_full
-        if is_limited and not self._memory.has_room(self._max_growth):
+        if is_limited and not self._budgets.has_room(self._max_growth):
             return False
         if request.op in STEPS:
             return self.try_step(source, client, request, shards, operand)
@@ -124,7 +124,7 @@ class FastWrites:
         batch = request.batch
         keys = request.keys
         value: Any = request.values[0] if request.values else None
-        if self._policies.quotas and not self._policies.is_within_quota(keys[0], value):  # SAFETY 60
+        if self._policies.quotas and not self._budgets.has_room(most_growth(keys, (value,)), keys[0]):  # SAFETY 60
             return False
         results = None
         expires_ms = state.cluster_ms + ttl_ms if ttl_ms else 0  # 0 stands for never

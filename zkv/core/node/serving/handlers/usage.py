@@ -71,11 +71,11 @@ class UsageHandler(RequestHandler):
 
     def _room_for(self, key: Key, *, is_confined: bool) -> Room:
         """Return the limits on a key and their use. A user, which `is_confined`, is not told the node's use."""
-        memory = self.admission.memory
+        memory = self.admission.budgets.memory
         storage = self._storage
         quota = memory.policies.quota_of(key)
         return Room(
-            quota_bytes=quota.quota_bytes if quota else 0,
+            quota_bytes=quota.max_bytes if quota else 0,
             namespace_bytes=quota.evictor.own_bytes if quota else 0,
             namespace_evicts=quota is not None and quota.evictor.policy != "none",
             namespace_evicted=quota.evictor.evicted if quota else 0,
