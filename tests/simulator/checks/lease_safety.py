@@ -146,7 +146,8 @@ class LeaseChecker:
         until_ms = float("inf")
         for backup in entry.replicas[1:]:
             acks = self._acks[backup, primary]
-            acked_ms = max((ms for version, ms in acks.items() if entry.changed <= version < below), default=NEVER)
+            # Unlike a grant, it promises nothing for the future, so it counts under any map that has no later epoch.
+            acked_ms = max((ms for version, ms in acks.items() if version < below), default=NEVER)
             until_ms = min(until_ms, max(acked_ms, self._lease_end_ms(primary, (backup,), entry.changed, below)))
         return until_ms
 
