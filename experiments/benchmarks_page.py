@@ -558,12 +558,12 @@ def large_shard() -> str:
             number(phase["peak_bytes"] / 2**20),
         )
         for phase in line["phases"]
-        if phase["phase"] != "failover"
+        if phase["phase"] not in ("failover", "rewrite")  # older results have a rewrite of the WAL
     ]
     method = paragraph(
         f"The cluster has three nodes with WALs, and three replicas. The experiment adds {line['keys']:,} keys with "
-        f"values of {line['value_bytes']} bytes to a namespace that has one shard, and dumps them. It makes "
-        "the shard's primary rewrite its WAL after a disk failure, kills it, restarts it, and drains the next primary. "
+        f"values of {line['value_bytes']} bytes to a namespace that has one shard, and dumps them. It kills "
+        "the shard's primary, restarts it, and drains the next primary. "
         "It writes further keys while the nodes evict for their memory limit, gives the namespace a quota, and writes "
         "while the quota evicts. Finally it flushes the keys, writes them again, and lets them all expire at once."
     )

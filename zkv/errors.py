@@ -172,7 +172,7 @@ class OutOfMemory(ZkvError):
     namespace and its quota. Otherwise `namespace` is None. In a cluster with users, a node does not reveal its exact
     use of memory, and reports the use at which it is full.
 
-    A node whose disk is nearly full or has failed also refuses writes with this error. Both numbers are then 0.
+    A node whose disk is nearly full also refuses writes with this error. Both numbers are then 0.
     """
 
     def __init__(

@@ -67,7 +67,6 @@ from zkv.gateway.formats import bitfields
 from zkv.launcher import nodes, start_wait
 from zkv.monitor import observer
 from zkv.monitor.web import queue_metrics
-from zkv.runtime import parent_process
 from zkv.runtime.client import admin_link, cleanups, sync_connection
 from zkv.runtime.manager.stores import etcd
 from zkv.runtime.transport import keepalive
@@ -827,11 +826,6 @@ _CLUSTERS: Final = (
                 f"{milliseconds(derived_timers.HANDOVER_MS)}, or up to {milliseconds(derived_timers.HANDOVER_MAX_MS)} "
                 f"with a longer {flag('heartbeat_ms')} or {flag('round_trip_ms')}",
                 "The node exits, and its shards fail over.",
-            ),
-            Limit(
-                "the rewrite of a failed WAL by a stopping node",
-                seconds(parent_process.SAVE_S),
-                "The node exits with an error.",
             ),
             Limit(
                 "the manager's wait for a stopped node to start again",

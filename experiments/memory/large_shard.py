@@ -7,7 +7,6 @@ spread over all shards. The phases are:
 \b
 add          Write the keys.
 dump         Dump them, which scans a snapshot of the shard.
-rewrite      Make the primary's WAL fail, so that the node rewrites it.
 failover     Kill the primary, and wait until another node serves the shard.
 restart      Start that node again. It replays its WAL, clears its outdated copy, and is backfilled.
 drain        Start a fourth node and drain the primary, so that the shard is copied again.
@@ -32,7 +31,6 @@ A missing key counts as a wrong value, unless its namespace was subject to evict
 from __future__ import annotations
 
 import json
-import signal
 import subprocess
 import sys
 import time
@@ -70,7 +68,7 @@ OTHER_NAMESPACE: Final = "other"
 DEFAULTS: Final = ClusterSettings()
 SHARD: Final = shard_of_namespace(NAMESPACE, DEFAULTS.shards) or 0
 PHASES: Final = (
-    *("add", "dump", "rewrite", "failover", "restart", "drain"),
+    *("add", "dump", "failover", "restart", "drain"),
     *("limit-evict", "quota", "quota-evict", "flush", "expire"),
 )
 NEEDED_PHASES: Final = {"failover": "restart", "restart": "failover", "quota-evict": "quota", "expire": "flush"}
@@ -145,13 +143,6 @@ class Testbed:
     def dump(self, kv: Client) -> None:
         with (self._children.directory / "dump").open("wb") as file:
             dump(kv, file)
-
-    def rewrite(self, kv: Client) -> None:
-        name = self._primary()
-        self._nodes[name].send_signal(signal.SIGUSR1)
-        log = self._children.directory / f"{name}.log"
-        self._wait(lambda: "was rewritten" in log.read_text(errors="replace"), "rewrite the WAL")
-        wait_healthy(self._link, timeout_s=PHASE_S)
 
     def failover(self, kv: Client) -> None:
         self._killed = self._primary()

@@ -4,14 +4,12 @@
     python experiments/memory/timed_node.py --steps FILE [--shard NUMBER] [options of zkv-node]
 
 The steps of the core are timed, and so is the work between them: WAL maintenance, memory reclamation and garbage
-collection. Each that takes at least a millisecond appends a `TimedStep` to FILE, as a line of JSON. SIGUSR1 makes the
-node treat its WAL as failed, so that it rewrites it.
+collection. Each that takes at least a millisecond appends a `TimedStep` to FILE, as a line of JSON.
 """
 
 from __future__ import annotations
 
 import json
-import signal
 import sys
 import time
 from collections.abc import Callable
@@ -55,7 +53,6 @@ class Recorder:
         self._file, self._shard = file, shard
         self._copy: dict[Any, Any] = {}
         self.host: server.NodeServer | None = None
-        self.is_rewrite_wanted = False
 
     def timed(self, part: str, work: Callable[..., Any]) -> Callable[..., Any]:
         """Return a function that calls `work` and records its time."""
@@ -100,16 +97,12 @@ def main(arguments: list[str]) -> None:
         class Host(server.NodeServer):
             def step(self, timeout_ms: float, *given: Event) -> bool:
                 recorder.host = self
-                if recorder.is_rewrite_wanted and self.wal is not None:
-                    recorder.is_rewrite_wanted = False
-                    self.wal.fail("an experiment has asked for a rewrite")
                 return super().step(timeout_ms, *given)
 
         server.NodeServer = Host  # type: ignore[misc]
         vars(copies).update(new_table=recorder.new_table)
         for part, (owner, name) in TIMED.items():
             setattr(owner, name, recorder.timed(part, getattr(owner, name)))
-        signal.signal(signal.SIGUSR1, lambda *_: setattr(recorder, "is_rewrite_wanted", True))
         node_command(arguments)
 
 

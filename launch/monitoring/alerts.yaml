@@ -151,12 +151,10 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations: {summary: "The disk of {{ $labels.node }} hangs or is slow. Recent writes may not be durable."}
-      # A node whose disk has failed keeps trying to rewrite its WAL. A hung disk raises the alert above.
+      # A hung disk raises the alert above. A node whose disk has failed exits, and counts as down.
       - alert: ZkvDiskTrouble
         expr: |
-          zkv_disk_trouble{state!~"hung|rewriting"} == 1
-          or (max_over_time(zkv_disk_trouble{state="failed"}[5m]) == 1
-            and ignoring (state) zkv_disk_trouble{state="rewriting"} == 1)
+          zkv_disk_trouble{state!="hung"} == 1
           or ignoring (alertname) zkv:held{alertname="ZkvDiskTrouble"}
         for: 1m
         labels: {severity: critical}

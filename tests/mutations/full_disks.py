@@ -1,14 +1,12 @@
-"""Mutations that break the safety rules of slow, full and failed disks (SAFETY 34, 70, 71)."""
+"""Mutations that break the safety rules of slow, full and failed disks (SAFETY 34, 35, 70, 71)."""
 
 from __future__ import annotations
 
 from math import inf
-from typing import Any
 
 from tests.mutations.registry import disk_mutation, mutation
 from tests.simulator.patch import Patch
 from zkv.core.manager.membership import disk_reports
-from zkv.core.manager.shards import reconfigure
 from zkv.core.node.memory.disk_budget import DiskBudget
 from zkv.core.node.reconfiguration.copy_keeper import CopyKeeper
 from zkv.core.node.replication.commits import Commits
@@ -16,7 +14,9 @@ from zkv.core.node.replication.held_replies import HeldReplies
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.replication.promises import Promises
 from zkv.core.node.replication.takeover import Takeovers
-from zkv.core.node.storage.unlogged import UnloggedKeys
+from zkv.core.node.wal.port import WalPort
+from zkv.runtime.wal import previous_run
+from zkv.runtime.wal.writer import WalWriter
 
 
 @disk_mutation
@@ -45,7 +45,7 @@ def rule_34_early_acknowledgement_before_the_sync(patch: Patch) -> None:
 
 @disk_mutation
 def rule_70_replica_without_a_disk_counted(patch: Patch) -> None:
-    """A primary counts the replicas whose disks have failed."""
+    """A primary counts the replicas of zkv 0.8 whose disks have failed."""
     patch.set(Primary, "copies_among", lambda self, replicas: len(replicas))
 
 
@@ -56,25 +56,44 @@ def rule_70_commit_under_an_older_map(patch: Patch) -> None:
 
 
 @disk_mutation
-def rule_70_last_wal_excused(patch: Patch) -> None:
-    """The manager lets a paused node drop its records although no other replica logs them."""
-    patch.set(disk_reports, "may_excuse", lambda *args: True)
+def rule_70_hung_node_keeps_its_shards(patch: Patch) -> None:
+    """The manager leaves a node in its shards although its disk holds up their writes."""
+    patch.set(disk_reports, "may_suspend", lambda *args: False)
 
 
 @disk_mutation
-def rule_70_last_wal_removed(patch: Patch) -> None:
-    """The manager removes the last replica that logs in favour of a silent one that cannot."""
-
-    def survivors(shard: Any, members: Any, fresh: Any, drops: Any, backfilled: Any, *_: Any) -> Any:
-        return original(shard, members, fresh, drops, backfilled, frozenset(), frozenset())
-
-    original = patch.set(reconfigure, "survivors", survivors)
+def rule_70_shared_disk_moves_shards(patch: Patch) -> None:
+    """The manager suspends the nodes that have noticed a hung disk, although the idle ones share it."""
+    patch.set(disk_reports, "may_suspend", lambda *args: True)
 
 
 @disk_mutation
-def rule_71_repair_omits_unlogged_entries(patch: Patch) -> None:
-    """A WAL that is repaired in place keeps only the entries that it had."""
-    patch.set(UnloggedKeys, "add", lambda self, dropped: None)
+def rule_70_disqualified_node_keeps_running(patch: Patch) -> None:
+    """A node that a manager of zkv 0.8 has listed without its disk goes on waiting for that disk."""
+    patch.set(WalPort, "is_disqualified", False)
+
+
+@disk_mutation
+def rule_70_node_continues_after_an_error(patch: Patch) -> None:
+    """A node keeps running after an error of its disk."""
+    patch.set(WalWriter, "raise_if_failed", lambda self: None)
+
+
+@disk_mutation
+def rule_34_start_trusts_the_page_cache(patch: Patch) -> None:
+    """A node replays the end of its WAL without writing it again, although its sync may have failed."""
+    patch.set(previous_run, "_write_tail_again", lambda directory: None)
+
+
+@disk_mutation
+def rule_35_mark_removed_before_the_gaps(patch: Patch) -> None:
+    """A node removes the mark of an incomplete WAL while the segments with gaps are still needed."""
+
+    def begin(self: WalWriter, header: bytes) -> None:
+        self._last_with_gaps = 0
+        original(self, header)
+
+    original = patch.set(WalWriter, "begin", begin)
 
 
 @disk_mutation

@@ -15,7 +15,7 @@ from tests.simulator.checks.map_changes import LossForgotten
 from tests.simulator.checks.write_ledger import WriteLedger
 from tests.simulator.cluster import SimCluster
 from tests.simulator.composition import compose
-from tests.simulator.disk import SimDisk, Volume
+from tests.simulator.disk import SimDisk
 from tests.simulator.faults.backups import Backups
 from tests.simulator.faults.slow_disks import SlowDisks
 from tests.simulator.hosts.part import Disturbed
@@ -28,7 +28,6 @@ from tests.simulator.variants.disk_run import DiskCluster
 from tests.simulator.variants.standby_run import StandbyCluster
 from tests.support.hosts import on_host
 from zkv.core import operations
-from zkv.core.disk_room import FAILED
 from zkv.core.manager.membership import roster
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.node.replication.backfill import Backfills
@@ -203,7 +202,7 @@ def test_diverged_maps_are_a_violation_without_restores(diverged):
         diverged.check_recovery()
 
 
-def outlive_last_wal(is_excused):
+def outlive_last_wal():
     """Return the part of a run whose replicas have died in turn. The last is listed with a disk that has a mark."""
     run = compose(1, ["disks"])
     part = run.parts["disks"]
@@ -213,13 +212,6 @@ def outlive_last_wal(is_excused):
     run.slow_disks = SlowDisks(sim, lambda: False)
     call(sim, operations.PUT, "old")
     first, last = (sim.by_boot[boot] for boot in sim.map.shards[0].replicas)
-    if is_excused:
-        sim.volumes[last.name] = Volume(10**7, sim.drives, [last.name], 0)
-        sim.volumes[last.name].fill()
-        writer = sim.processes["writer"] = ClientProcess(sim, "writer", subscribed=True)
-        writer.submit(operations.PUT, ["other"], ["value"], 500.0, ([], writer.kill))
-        # An excused node is listed with its disk once more, before it declares that it has none.
-        until(sim, lambda: last.wal.trouble == FAILED and sim.map.members[last.boot].disk)
     sim.crash_node(first.name)
     until(sim, lambda: sim.map.shards[0].replicas == (last.boot,))
     sim.crash_node(last.name)
@@ -230,38 +222,27 @@ def outlive_last_wal(is_excused):
     return part
 
 
-def test_operator_adopts_a_copy_if_the_last_replica_dies_before_the_map_shows_that_its_wal_has_failed():
-    part = outlive_last_wal(is_excused=True)
-    part.check_recovery()
-    assert call(part.sim, operations.GET) == "old"
-    part.sim.history.check()
-
-
 def test_lost_shard_is_a_violation_if_its_last_replica_had_a_working_wal():
     with pytest.raises(Violation, match="do not rejoin"):
-        outlive_last_wal(is_excused=False).check_recovery()
+        outlive_last_wal().check_recovery()
 
 
-@pytest.mark.parametrize("stage", ["healthy", "excused", "listed again"])
-def test_node_is_not_restored_if_the_other_replica_is_disqualified_without_a_mark(stage):
+@pytest.mark.parametrize("is_suspended", [False, True])
+def test_node_is_not_restored_if_the_other_replica_is_suspended(is_suspended):
     sim = DiskCluster(1, ClusterSettings(nodes=2, replicas=2, shards=1))
     backups = Backups(sim, sim.rng, lambda: not sim.map.version)
     backups.begin()
     call(sim, operations.PUT, "old")
     logging, hung = (sim.by_boot[boot] for boot in sim.map.shards[0].replicas)
-    if stage != "healthy":
+    if is_suspended:
         hung.drive.stalls_until_ms = float("inf")
         writer = sim.processes["writer"] = ClientProcess(sim, "writer", subscribed=True)
         writer.submit(operations.PUT, ["other"], ["value"], 500.0, ([], writer.kill))
-        until(sim, lambda: not sim.map.members[hung.boot].disk)
-    if stage == "listed again":
-        until(sim, lambda: all(node.core.map.members[hung.boot].disk for node in sim.nodes.values()))
-        until(sim, lambda: sim.map.members[hung.boot].disk and hung.wal.trouble == FAILED)
+        until(sim, lambda: sim.map.shards[0].replicas == (logging.boot,))
     sim.crash_manager()
     for name in sim.nodes:
         sim.crash_node(name)
-    assert not hung.drive.is_marked
-    assert backups.restore_node(logging.name) == (stage == "healthy")
+    assert backups.restore_node(logging.name) != is_suspended
 
 
 @pytest.mark.parametrize(("drift", "is_early"), [(0.1, False), (0.15, True)])

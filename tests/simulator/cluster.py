@@ -54,6 +54,8 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, ShardMap, shard_of
 from zkv.runtime.node.server import LIBRARY_RULES
 
+RESTART_MS: Final = 200.0
+"""The interval between the starts of a node whose disk has failed."""
 EXIT_REPORT_MS: Final = (1.0, 30.0)
 """Range of the delay with which a supervisor reports that a node has exited."""
 USUAL_DRIFT: Final = 0.01
@@ -298,6 +300,23 @@ class SimCluster:
         self.ports.disconnect_clients(process.boot)
         self.direct.on_exit(process)
         self._report_dead(process)
+
+    def disk_failed(self, process: NodeProcess) -> None:
+        """Let a node exit after an error of its disk, and start it again once that works, as a launcher does."""
+        self.counters["exits after a disk error"] += 1
+        self.crash_node(process.name)
+        self._restart_on_disk(process)
+
+    def _restart_on_disk(self, process: NodeProcess) -> None:
+        def attempt() -> None:
+            if self.nodes.get(process.name) is not process:
+                return
+            if process.drive is not None and process.drive.is_failing:
+                self._restart_on_disk(process)
+            else:
+                self.start_node(process.name)
+
+        self.clock.after(RESTART_MS, attempt)
 
     def _report_dead(self, process: NodeProcess) -> None:
         """Report a dead node until the manager has persisted its death, as the launcher does."""

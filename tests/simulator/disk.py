@@ -30,10 +30,8 @@ class SimDisk(list[bytes]):
         """No sync ends before this true time."""
         self.stalls_writes = False
         """Whether that also holds for writes, as while a file system commits its journal."""
-        self.takes_mark = True
-        """Whether a failing disk can still be marked as incomplete."""
         self.is_marked = False
-        """Whether the WAL is marked as incomplete, because appends have failed or it is being rewritten."""
+        """Whether the WAL is marked as incomplete, by `zkv admin recover` or by a node of zkv 0.8."""
         self.is_restored = False
         """Whether this is a copy that has replaced its original, and no node has started on it yet."""
         self.is_copy = False

@@ -189,6 +189,7 @@ class NodeEnvironment(Environment, DiskEnvironment, Protocol):
     def from_node(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None: ...
     def crash_node(self, name: str) -> None: ...
     def node_exited(self, process: NodeProcess) -> None: ...
+    def disk_failed(self, process: NodeProcess) -> None: ...
 
 
 class NodeProcess(SimulatedProcess):
@@ -313,6 +314,8 @@ class NodeProcess(SimulatedProcess):
             self.sim.from_node(self, address, frame)
         if die_at < len(out) or (self.is_terminated and self.core.planned_stop.may_exit):
             self.sim.crash_node(self.name)
+        elif self.wal is not None and self.wal.must_exit:
+            self.sim.disk_failed(self)
         elif self.core.manager_link.released or self.core.manager_link.rejected:
             self.sim.node_exited(self)
         else:

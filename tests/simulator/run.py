@@ -41,11 +41,10 @@ from tests.simulator.scan_watch_clients import Scanner, Watcher, start_watchers
 from tests.simulator.workload import READS, WRITES, SimulatedWorkload
 from zkv.core import operations
 from zkv.core.client.fast_path import MAX_FAST_VALUE_BYTES
-from zkv.core.disk_room import NOT_DURABLE
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.protocol.wire import SMALL_BYTES
 from zkv.core.settings import ClusterSettings
-from zkv.core.shardmap import DEAD, DOWN, Member, shard_of
+from zkv.core.shardmap import DEAD, DOWN, shard_of
 from zkv.core.transport.direct import DIRECT_BYTES
 
 FORM_MS: Final = 3000.0
@@ -586,7 +585,6 @@ class SimRun:
             if sim.clock.now_ms >= until_ms:
                 return False
             self._declare_dead()
-            self._adopt_copies()
             sim.run(sim.clock.now_ms + WAIT_POLL_MS)
         return True
 
@@ -607,38 +605,6 @@ class SimRun:
         gone = [boot for boot in awaited if boot in damaged or self._may_declare_dead(boot)]
         if gone:
             sim.send_admin("declare-dead", boots=gone)
-
-    def _adopt_copies(self) -> None:
-        """Act as the operator: once all nodes run, adopt the shards whose last replicas could not log (SAFETY 70)."""
-        sim = self.sim
-        if not sim.has_drives or self.in_fault_phase or not sim.manager.alive:
-            return
-        state = sim.manager.core.state
-        shards = [
-            number
-            for number in state.losses.lost.since_ms
-            if all(self._could_not_log(state.roster.members[boot]) for boot in state.map.shards[number].replicas)
-            and not self.has_lost_last_disk(number)
-        ]
-        if shards and all(node.alive and node.boot in state.liveness.fresh for node in sim.nodes.values()):
-            sim.send_admin("adopt", shards=shards)
-
-    def _could_not_log(self, member: Member) -> bool:
-        """Return whether the map lists a member without a disk, or it has died before it could declare that."""
-        node = self.sim.by_boot[member.boot]
-        return not member.disk or (not node.alive and node.core.state.wal.disk.trouble in NOT_DURABLE)
-
-    def has_lost_last_disk(self, shard: int) -> bool:
-        """Return whether no replica of a shard has a complete WAL, and a disk of one of them has reported errors.
-
-        Committed writes may then be gone, so only an operator who accepts that can continue (SAFETY 35).
-        """
-        sim = self.sim
-        replicas = [sim.by_boot[boot] for boot in sim.map.shards[shard].replicas]
-        if not any(node.name in self.slow_disks.failed for node in replicas):
-            return False
-        listed = [node for node in replicas if sim.map.members[node.boot].disk]
-        return all(node.drive is not None and node.drive.is_marked for node in listed)
 
     def _has_lost_time(self) -> bool:
         """Return whether the manager must wait for its silent members, which alone may know the time (SAFETY 28)."""

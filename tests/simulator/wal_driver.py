@@ -2,7 +2,7 @@
 
 An append takes a *round*: some time passes before it is written, and more before it is synced. The node goes on
 meanwhile, and its further records wait in the core. A crash loses what is not written, and a power failure also what
-is not synced.
+is not synced. After an error of the disk, the node exits.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Final, Protocol
 
 from tests.simulator.disk import SimDisk, Volume
 from tests.simulator.network import VirtualClock
-from zkv.core.disk_room import FAILED, FULL, HUNG, NOT_DURABLE, PAUSED, REWRITING, Room
+from zkv.core.disk_room import FULL, HUNG, PAUSED, Room
 from zkv.core.node.environment.events import DiskReport, Logged
 from zkv.core.node.storage.wal_records import entries_in
 from zkv.core.node.wal.port import Append, WalPort
@@ -34,8 +34,6 @@ HUNG_MS: Final = 250.0
 """A round that takes this long is reported as hung. It is shorter than in production, as the runs are."""
 RETRY_MS: Final = 10.0
 """The shortest interval between the attempts of a paused append."""
-IN_PLACE_SHARE: Final = 0.7
-"""The fraction of rewrites on a disk of limited size that make no second copy, although there is room for one."""
 
 
 class DiskEnvironment(Protocol):
@@ -67,7 +65,7 @@ class Round:
 
 
 class WalDriver:
-    """Appends, compacts and repairs the WAL of one node process, which has just replayed it."""
+    """Appends to and compacts the WAL of one node process, which has just replayed it."""
 
     def __init__(
         self, sim: DiskEnvironment, name: str, port: WalPort, drive: SimDisk, wake: Callable[[], None]
@@ -78,7 +76,9 @@ class WalDriver:
         self._name = name
         self._port = port
         self._drive = drive
-        self.trouble = FAILED if drive.is_marked else ""
+        self.trouble = ""
+        self._has_failed = False
+        self._first_without_gaps = len(drive) if drive.is_marked else 0
         self.logged = dict(port.state.storage.store.positions)
         """The position of each shard up to which the WAL has been as durable as the durability demands."""
         self._round: Round | None = None
@@ -87,7 +87,6 @@ class WalDriver:
         """How many appends of the oldest segment have been compacted."""
         self._droppable_at = 0
         """The length of the WAL at which the oldest segment can be dropped safely."""
-        self._rewriting: Iterator[None] | None = None
         self._loader: Iterator[None] | None = None
         self._held_until: dict[range, int] = {}
         """The segments of each stale copy -> the length of the WAL when the node last had that copy."""
@@ -101,7 +100,7 @@ class WalDriver:
     @property
     def is_busy(self) -> bool:
         """Whether the next step should follow at once."""
-        return self._round is None and (self._loader is not None or self._rewriting is not None)
+        return self._round is None and self._loader is not None
 
     @property
     def has_ended_round(self) -> bool:
@@ -110,8 +109,13 @@ class WalDriver:
 
     @property
     def has_logged_all(self) -> bool:
-        """Whether no record of the node waits for the disk, or has been dropped."""
+        """Whether no record of the node waits for the disk."""
         return self._round is None and not self._port.state.wal.records and not self.trouble
+
+    @property
+    def must_exit(self) -> bool:
+        """Whether the runtime would raise `DiskFailed`."""
+        return self._has_failed or self._port.is_disqualified
 
     def report(self) -> DiskReport:
         """Return the condition of the WAL, for the next step."""
@@ -137,14 +141,11 @@ class WalDriver:
         return volume is None or volume.take(self._name, size)
 
     def append_step(self) -> None:
-        """Start a round with the node's records unless one is in progress, or drop them if the WAL has failed."""
+        """Start a round with the node's records unless one is in progress."""
         port = self._port
         self._held_until.update(dict.fromkeys(port.held_segments(), len(self._drive) + 2))
         append = port.take_append() if self._round is None else None
         if append is None:
-            return
-        if self.trouble == FAILED:
-            port.on_appended(append, None)
             return
         must_roll = port.needs_header and not port.state.wal.disk.is_full
         header = port.segment_header() if must_roll or self._sim.disk_rng.random() < ROLL_RATE else None
@@ -195,7 +196,8 @@ class WalDriver:
         assert round.place is not None
         round.has_failed = drive.is_failing
         if round.has_failed:
-            drive.lose(round.place)  # the kernel drops the pages
+            if self._sim.disk_rng.random() < 0.5:  # otherwise the kernel keeps the pages, and a start writes them again
+                drive.lose(round.place)
             self._sim.counters["failed syncs"] += 1
         else:
             self.synced = len(drive)
@@ -217,17 +219,16 @@ class WalDriver:
         return Logged(self._logged_appends)
 
     def _finish(self, round: Round) -> None:
-        if round.has_failed or (round.place is None and self.trouble == REWRITING):
-            self._fail()
+        if round.has_failed:
+            self._has_failed = True
         elif round.place is None:
             self.trouble = PAUSED
         else:
             self._round = None
             self._port.on_appended(round.append, (round.place, 0))
-            if self.trouble != REWRITING:
-                self._sim.counters["paused WALs resumed"] += self.trouble == PAUSED
-                self.trouble = ""
-                self._record_logged(round.number, round.positions)
+            self._sim.counters["paused WALs resumed"] += self.trouble == PAUSED
+            self.trouble = ""
+            self._record_logged(round.number, round.positions)
 
     def _record_logged(self, appends: int, positions: dict[int, int]) -> None:
         self._logged_appends = appends
@@ -235,23 +236,11 @@ class WalDriver:
             shard: position for shard, position in positions.items() if position > self.logged.get(shard, 0)
         }
 
-    def _fail(self) -> None:
-        """Give up the round in progress, and drop all records from now on."""
-        drive = self._drive
-        if self._round is not None:
-            self._port.on_appended(self._round.append, None)
-        self._round = self._rewriting = None
-        self.trouble = FAILED
-        drive.is_marked |= drive.takes_mark and self._sim.clock.now_ms >= drive.stalls_until_ms
-
     def run_upkeep(self) -> None:
-        """Advance the work in the background: loads, rewrites and compaction."""
+        """Advance the work in the background: loads and compaction."""
         port = self._port
         drive = self._drive
         round = self._round
-        if round is not None and port.is_excused:
-            self._sim.counters["paused WALs excused" if self.trouble == PAUSED else "hung WALs excused"] += 1
-            self._fail()
         if self.trouble == PAUSED:
             if round is not None and round.has_ended and self._sim.clock.now_ms >= round.began_ms + RETRY_MS:
                 self._start(round)
@@ -259,30 +248,33 @@ class WalDriver:
         self._load()
         if drive.is_failing:
             return
-        if self.trouble:
-            if self._round is None and self._sim.clock.now_ms >= drive.stalls_until_ms:
-                self._advance_rewrite()
-            return
         if port.needs_header and not port.state.wal.disk.is_full and self.has_logged_all:
             self._roll(port.segment_header())
-        if not port.recovered.is_incomplete or not port.recovered.shards:
-            drive.is_marked = False
+        if drive.is_marked and self.has_logged_all:
+            self._remove_gaps()
         if len(drive.segments) > 1:
             self._compact()
         if port.state.wal.disk.is_short and drive.retired and self.has_logged_all:
             self._sync(len(drive), port.state.wal.appends)
             drive.delete_retired(port.held_segments())
 
-    def _roll(self, header: bytes) -> bool:
-        """Start a new segment if there is room for its header, and return whether there was."""
-        has_room = self._take_room(len(header))
-        if has_room:
+    def _remove_gaps(self) -> None:
+        """Retire the oldest segment of a marked WAL as soon as it is compacted, and at last remove the mark."""
+        drive = self._drive
+        self._sync(len(drive), self._port.state.wal.appends)
+        if drive.segments[0] < self._first_without_gaps:
+            self._droppable_at = 0
+        elif not self._port.recovered.shards:
+            drive.is_marked = False
+
+    def _roll(self, header: bytes) -> None:
+        """Start a new segment if there is room for its header."""
+        if self._take_room(len(header)):
             self._drive.roll(header)
-        return has_room
 
     def _sync(self, upto: int, appends: int) -> None:
         """Complete a sync of the first `upto` appends."""
-        if not self.is_closed and self.trouble not in NOT_DURABLE:
+        if not self.is_closed:
             self.synced = max(self.synced, upto)
             self._synced_appends = max(self._synced_appends, appends)
 
@@ -314,53 +306,3 @@ class WalDriver:
         elif len(drive) >= self._droppable_at and not self._port.has_unended_copies:
             self._retire(end)
             self._sim.counters["segments dropped"] += 1
-
-    def _advance_rewrite(self) -> None:
-        port = self._port
-        drive = self._drive
-        room = self._room()
-        if self._rewriting is None:
-            self.append_step()  # the records precede the new header, and must be dropped
-            header = port.first_append()
-            if room.backfill_bytes == 0 or not self._roll(header.body):
-                return
-            in_place = self._name in self._sim.volumes and (
-                room.is_short or self._sim.disk_rng.random() < IN_PLACE_SHARE
-            )
-            port.on_appended(header, (len(drive) - 1, 0))
-            self._rewriting = self._rewrite(in_place=in_place)
-            self.trouble = REWRITING
-            drive.is_marked = True
-        next(self._rewriting, None)
-
-    def _rewrite(self, *, in_place: bool) -> Iterator[None]:
-        """Replace all segments but the newest, and declare the WAL healthy. It advances only between two rounds."""
-        port = self._port
-        drive = self._drive
-        first = self._drive.segments[-1]
-        while in_place and drive.segments[0] < first:
-            begin, end = drive.segments[:2]
-            for entries in entries_in(drive[begin:end]):
-                port.compact(entries)
-                yield
-            yield from self._end_copies()
-            self.synced = len(drive)
-            self._retire(end)
-        yield from port.add_unlogged() if in_place else port.rewrite()
-        appends = port.state.wal.last_append
-        positions = dict(port.state.storage.store.positions)
-        yield
-        yield from self._end_copies()
-        self._retire(first)
-        self.trouble = ""
-        self._rewriting = None
-        self._record_logged(appends, positions)
-        if not port.state.wal.records:
-            self._record_logged(port.state.wal.appends, port.state.storage.store.positions)
-        self._sync(len(drive), port.state.wal.appends)
-        self._sim.counters["WALs repaired in place"] += in_place
-
-    def _end_copies(self) -> Iterator[None]:
-        """Yield until the segments of all stale copies are known."""
-        while self._port.has_unended_copies:
-            yield

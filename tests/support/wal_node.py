@@ -64,19 +64,20 @@ def contents(path):
     return {file.name: file.read_bytes() for file in path.glob("0*")}
 
 
+def recovered(wal):
+    """Replay a WAL and begin its next segment as a starting node does, and return the core."""
+    node = Node("P", 2**40, "tcp://P:2", disk=True)
+    node.wal.recover(
+        wal.records(), 0.0, newest=wal.newest_header(), whole=wal.previous.is_intact, is_incomplete=wal.is_incomplete
+    )
+    wal.begin(node.wal.segment_header())
+    return node
+
+
 def replayed(path):
     """Open and replay a directory as a starting node does, and return its entries."""
     with closing(WalWriter(path)) as wal:
-        node = Node("P", 2**40, "tcp://P:2", disk=True)
-        node.wal.recover(
-            wal.records(),
-            0.0,
-            newest=wal.newest_header(),
-            whole=wal.previous.is_intact,
-            is_incomplete=wal.is_incomplete,
-        )
-        wal.begin(node.wal.segment_header())
-    return node.state.storage.store.tables
+        return recovered(wal).state.storage.store.tables
 
 
 def command(which, path, *options):

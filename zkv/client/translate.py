@@ -242,7 +242,7 @@ def _too_large(details: Any, name: KeyName, op: int) -> TooLarge:
 def out_of_memory(details: Any, source: int, shard_map: ShardMap) -> OutOfMemory:
     """Return the exception for a write that a node rejected for lack of memory or disk space, or for a quota."""
     if details == []:
-        text = f"{shard_map.name_of(source)} rejects writes because its disk is nearly full or has failed"
+        text = f"{shard_map.name_of(source)} rejects writes because its disk is nearly full"
         return OutOfMemory(text, used_bytes=0, limit_bytes=0, endpoint=shard_map.endpoint_of(source))
     if isinstance(details, list) and len(details) == 3:
         used, quota, namespace = details

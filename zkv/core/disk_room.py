@@ -16,13 +16,8 @@ PAUSED: Final = "paused"
 """The newest records wait in memory for room. The WAL has every committed write."""
 HUNG: Final = "hung"
 """The newest records wait in memory, because the disk does not answer. The WAL has every committed write."""
-FAILED: Final = "failed"
-"""Records are dropped."""
-REWRITING: Final = "rewriting"
-"""Records are appended again, and the entries of the dropped ones are being added."""
-NOT_DURABLE: Final = frozenset((FAILED, REWRITING))
 WAITING: Final = frozenset((PAUSED, HUNG))
-"""The states in which a node holds up its shards, until its disk works again or the manager excuses it."""
+"""The states in which a node holds up its shards, until its disk works again or the manager suspends it."""
 
 AMPLE_FACTOR: Final = 16
 """Backfills are not limited while this multiple of `Thresholds.writes_bytes` is free."""

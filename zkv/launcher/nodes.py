@@ -3,6 +3,8 @@
 With `--respawn`, a new process takes the name of a node that died. It has a new boot id, so it joins as a new member
 and is backfilled by the others (SAFETY 2, 20). It uses the data that the dead node left on disk only if no other node
 has that data (SAFETY 35). A node that exits with status 0 was drained or asked to leave, and is not replaced.
+
+A node that exits after an error of its disk is replaced even without `--respawn`, until one of its starts succeeds.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from zkv.launcher.files.logfile import Announce
 from zkv.launcher.layout import note_on_idle_nodes
 from zkv.launcher.processes import Process
 from zkv.launcher.spec import ClusterSpec, NodeTraits, node_names
+from zkv.runtime.parent_process import EXIT_DISK
 from zkv.runtime.wal.node_directory import has_segments
 
 __all__ = ["NODES_LIMIT", "Nodes"]
@@ -43,6 +46,10 @@ class _Node:
     backoff: Backoff
     respawn_due: bool = False
     """Whether a replacement is scheduled."""
+    awaits_disk: bool = False
+    """Whether the node has exited after an error of its disk, and has not started since. A start can then fail in
+    other ways too, for example while the disk is unmounted for its repair.
+    """
 
     @property
     def state(self) -> str:
@@ -177,6 +184,7 @@ class Nodes:
 
     def on_ready(self, child: Process) -> None:
         """Handle a node that has started listening."""
+        self._nodes[child.name].awaits_disk = False
         self._update_additions(child.name)
 
     def _update_additions(self, name: str, failure: str = "") -> None:
@@ -202,13 +210,15 @@ class Nodes:
         return [rows[name] for name in names]
 
     def on_exit(self, child: Process, how: str) -> None:
-        """Handle the exit of a node while the cluster is running. With `respawn`, schedule its replacement."""
+        """Handle the exit of a node while the cluster is running. Schedule its replacement, if it gets one."""
         node = self._nodes[child.name]
         self._update_additions(child.name, f"{child.name} {how} during its start: see its log")
         who = f"{child.name} (pid {child.pid})" if child.pid else child.name
+        if child.exit_status == EXIT_DISK:
+            node.awaits_disk = True
         if child.exit_status == 0:
             self._announce(f"{who} has left", logging.INFO)
-        elif self._spec.respawn:
+        elif self._spec.respawn or node.awaits_disk:
             delay_s = node.backoff.delay_after_exit(time.monotonic())
             when = f"in {delay_s:g} s" if delay_s else "now"
             self._announce(f"{who} {how}; replacing it {when}", logging.WARNING)

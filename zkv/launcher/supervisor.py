@@ -30,7 +30,6 @@ from typing import Any, Final, Literal
 
 from zkv._release import FOR_LAUNCHERS, import_now
 from zkv.core.backups import LAUNCHER
-from zkv.core.disk_room import REWRITING
 from zkv.errors import LaunchError, SettingError
 from zkv.launcher.autoscale import AutoscaleLoop
 from zkv.launcher.cluster_files import ClusterFiles
@@ -339,8 +338,8 @@ class Supervisor(ABC):
         self._enter_running()
 
     def _warn_of_disks(self, status: dict[str, Any]) -> None:
-        """Add a warning if the manager's status shows nodes that refuse writes. A rewrite ends by itself."""
-        troubled = [node for node in status["nodes"] if node.get("disk_trouble", "") not in ("", REWRITING)]
+        """Add a warning if the manager's status shows nodes that refuse writes."""
+        troubled = [node for node in status["nodes"] if node.get("disk_trouble")]
         if troubled:
             from zkv.core.manager.membership.disk_reports import describe
 
@@ -530,7 +529,7 @@ class Supervisor(ABC):
         self.nodes.fail_additions("the cluster is being stopped")
         if BACKUP in self._services.started:  # otherwise it would report the stop as a failed backup
             self._services.started[BACKUP].stop()
-        self._shutdown.begin(has_run=self._has_run)
+        self._shutdown.begin()
 
     def _kill_all_now(self) -> None:
         for child in self.children():

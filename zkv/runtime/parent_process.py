@@ -16,6 +16,7 @@ import os
 from typing import Final
 
 from zkv.core.settings import BOOT_ID_HIGH, BOOT_ID_LOW
+from zkv.errors import ZkvError
 from zkv.runtime.randomness import SYSTEM_RANDOM
 
 PARENT_PID_ENV: Final = "ZKV_PARENT_PID"
@@ -27,16 +28,18 @@ WITHOUT_DATA: Final = "this node starts without data"
 """Marks the lines of a node's log that the launcher shows to its user."""
 INCOMPLETE_DATA: Final = "this node's data may lack acknowledged writes"
 """Logged by a node that starts on a WAL that has gaps or lacks its last writes."""
-NOT_SAVED: Final = "could not save its data"
-"""Marks the last log line of a node that stops while its WAL is not up to date."""
-SAVE_S: Final = 40.0
-"""How long a node that is asked to stop may take to rewrite its WAL."""
 DRAINED: Final = "was drained: its shards are held by others, and it leaves"
 """Marks the last log line of a node that must not be restarted."""
+EXIT_DISK: Final = 74
+"""The exit status of a node after an error of its disk. A launcher starts such a node again until it succeeds."""
 BOOT_ID_ENV: Final = "ZKV_BOOT_ID"
 """The boot id, in hex, under which a launcher will report the node's exit. It must be unique to one process, so it is
 not a command-line option: command lines get copied (SAFETY 2).
 """
+
+
+class DiskFailed(ZkvError):
+    """A node cannot use its disk, and exits with the status `EXIT_DISK` (SAFETY 70)."""
 
 
 def _number_in(variable: str, base: int) -> int:

@@ -20,7 +20,6 @@ _DISK_STEPS: Final = {
     "paused": "free disk space on {names}",
     "hung": "check the disk of {names}, or move the data away with `zkv admin drain NAME`",
     "failed": "repair the disk of {names} or free space on it, or move the data away with `zkv admin drain NAME`",
-    "rewriting": "wait until the WAL of {names} has been rewritten",
 }
 _IF_DISKS_ARE_LOST: Final = 'If those disks are lost, see "Lost shards" in docs/operating/troubleshooting.md'
 _IF_MOVED: Final = '. If a directory was only moved, see "Moving a node\'s directory" in docs/operating/backup.md'

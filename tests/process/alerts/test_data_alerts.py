@@ -87,24 +87,24 @@ def test_alerts_of_queues_and_groups(watched):
         alerts.expect(within=16)
 
 
-def test_each_fault_of_a_disk_raises_one_alert(watched, faults, tmp_path):
+def test_each_fault_of_a_disk_raises_its_alerts(watched, faults, tmp_path):
     cluster, alerts = watched(1, data_dir=tmp_path / "data", durability="disk", dead_ms=60_000)
 
-    def expect(name, fault, **options):
+    def expect(fault, *names, **options):
         (faults / fault).touch()
         try:
             with suppress(ZkvError):
                 kv.put(fault, 1, timeout_s=WAIT_S if fault == "slow_disk" else 1)
-            alerts.expect(name, **options)
+            alerts.expect(*names, **options)
         finally:
             (faults / fault).unlink()
         alerts.expect()
 
     with cluster.client(timeout_s=WAIT_S) as kv:
-        expect("ZkvCommitsSlow", "slow_disk", repeating="zkv_commit_duration_seconds")
-        expect("ZkvDiskStalled", "hung_disk")
-        expect("ZkvDiskTrouble", "full_disk", repeating="zkv_memory_refusals_total")
-        expect("ZkvDiskTrouble", "failed_disk")
+        expect("slow_disk", "ZkvCommitsSlow", repeating="zkv_commit_duration_seconds")
+        expect("hung_disk", "ZkvDiskStalled")
+        expect("full_disk", "ZkvDiskTrouble", repeating="zkv_memory_refusals_total")
+        expect("failed_disk", "ZkvNodeDown", "ZkvShardsLost")
 
 
 def test_backups_from_a_new_host_each_time_are_one_schedule(watched, tmp_path):

@@ -1,10 +1,12 @@
 """A disk that a test can fill, and a cluster that remembers what it has acknowledged."""
 
 import errno
+import fcntl
 import itertools
 import os
 import random
 import shutil
+import struct
 import tempfile
 import threading
 import warnings
@@ -20,6 +22,10 @@ from tests.process.support import NO_FAILOVER, WAIT_S, eventually
 from zkv import OutOfMemory, TimedOut, Unavailable
 from zkv.core.disk_room import LEAVE_FREE, MIB
 
+EXT4_IOC_SHUTDOWN = 0x8004587D
+NO_LOG_FLUSH = 2
+"""With this flag, the file system writes neither its cached data nor its journal."""
+LOOP_MAJOR = 7
 VALUE_BYTES = MIB // 16
 BATCH_KEYS = 16
 PROBES = [f"probe:{number}" for number in range(128)]
@@ -46,6 +52,17 @@ def hide_limits(monkeypatch):
     """Make the processes that start from now on see a large disk, so that a small one acts as a quota."""
     monkeypatch.setenv("ZKVTEST_HIDE_LIMITS", "1")
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).with_name("hooks")), prepend=os.pathsep)
+
+
+def shut_down(path):
+    """Make the test's own ext4 image fail every call from now on, and lose whatever was not synced."""
+    directory = os.open(path, os.O_RDONLY)
+    try:
+        assert os.major(os.fstat(directory).st_dev) == LOOP_MAJOR
+        assert path.is_mount()
+        fcntl.ioctl(directory, EXT4_IOC_SHUTDOWN, struct.pack("I", NO_LOG_FLUSH))
+    finally:
+        os.close(directory)
 
 
 class Disk:

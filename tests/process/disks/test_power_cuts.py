@@ -1,10 +1,8 @@
 """Power cuts under the default settings, on an ext4 image that loses whatever was not synced."""
 
-import fcntl
 import itertools
 import os
 import signal
-import struct
 import subprocess
 import threading
 import uuid
@@ -13,15 +11,12 @@ from contextlib import suppress
 
 import pytest
 
+from tests.process.disks.support import shut_down
 from tests.process.support import WAIT_S, eventually
 from zkv import ZkvError
 
 pytestmark = [pytest.mark.process, pytest.mark.every_commit]
 
-EXT4_IOC_SHUTDOWN = 0x8004587D
-NO_LOG_FLUSH = 2
-"""With this flag, the file system writes neither its cached data nor its journal."""
-LOOP_MAJOR = 7
 PARTS = 8
 """The keys of an order. They are in several shards."""
 CUTS = 3
@@ -36,13 +31,7 @@ class Machine:
         self.path = disk.path
 
     def cut_power(self):
-        directory = os.open(self.path, os.O_RDONLY)
-        try:
-            assert os.major(os.fstat(directory).st_dev) == LOOP_MAJOR
-            assert self.path.is_mount()
-            fcntl.ioctl(directory, EXT4_IOC_SHUTDOWN, struct.pack("I", NO_LOG_FLUSH))
-        finally:
-            os.close(directory)
+        shut_down(self.path)
 
     def boot(self):
         unmount = ["umount", self.path]

@@ -35,17 +35,18 @@ def test_start_on_a_nearly_full_disk_serves_reads_and_says_so(mount, local_clust
     assert (headline.endswith("is running."), warning.startswith("Warning: disk: server1")) == (True, True)
 
 
-def test_close_warns_of_a_node_that_could_not_save_its_data(mount, local_cluster, tmp_path):
+def test_cluster_that_stops_while_one_disk_has_no_space_starts_with_all_data(mount, local_cluster, tmp_path):
     disk = mount(150, "data/server1")
-    cluster = local_cluster(nodes=2, shards=4, data_dir=tmp_path / "data", **NO_FAILOVER)
-    disk.fill()
-    with cluster.client(timeout_s=30) as kv:
-        eventually(lambda: not cluster.health()["nodes"][0]["primaries"], "the primaries have moved")
-        for number in range(4):
-            kv.put(f"photo{number}", bytes(15 * MIB))
-    with pytest.warns(RuntimeWarning, match="server1 could not save its data") as caught:
-        cluster.close()
-    assert [warning.filename for warning in caught] == [__file__]
+    photos = {f"photo{number}": bytes([number]) * (15 * MIB) for number in range(4)}
+    with local_cluster(nodes=2, shards=4, data_dir=tmp_path / "data", **NO_FAILOVER) as cluster:
+        disk.fill()
+        with cluster.client(timeout_s=30) as kv:
+            eventually(lambda: not cluster.health()["nodes"][0]["primaries"], "the primaries have moved")
+            for key, photo in photos.items():
+                kv.put(key, photo)
+    disk.free()
+    with local_cluster(data_dir=tmp_path / "data").client(timeout_s=30) as kv:
+        assert all(kv.get(key) == photo for key, photo in photos.items())
 
 
 @pytest.mark.parametrize("kind", ["tmpfs", "ext4"])

@@ -1,13 +1,11 @@
-"""Real clusters: restoring file copies, `verify` and `recover`, and data directories that are deleted."""
+"""Real clusters: restoring file copies, `verify` and `recover`."""
 
 from __future__ import annotations
 
 import json
 import os
 import shutil
-import signal
 import socket
-import time
 
 import pytest
 from click.testing import CliRunner
@@ -58,13 +56,6 @@ def hot_copy(backup, tmp_path):
 def corrupt(node, key):
     file = max(node.glob("*.wal"))
     file.write_bytes(file.read_bytes().replace(key, key.upper()))
-
-
-def delete_while_running(cluster, node):
-    """Delete a node's directory. The node is paused meanwhile, because it creates a file when it misses another."""
-    cluster.pause(node.name)
-    shutil.rmtree(node)
-    cluster.resume(node.name)
 
 
 def test_hot_copy_with_torn_manager_state_is_restored_once_it_is_accepted(hot_copy) -> None:
@@ -182,21 +173,6 @@ def test_verify_accepts_a_dump_and_rejects_a_truncated_one(backup, tmp_path) -> 
     assert (status, result["ok"]) == (1, False)
 
 
-def test_deleted_directory_is_rewritten_including_spilled_values(tmp_path) -> None:
-    values = {f"key{number}": b"%d " % number + bytes(100_000) for number in range(40)}
-    node = tmp_path / "server1"
-    with LocalCluster(1, shards=4, data_dir=tmp_path, overflow="disk", memory_limit="1MiB") as cluster:
-        with cluster.client(timeout_s=20) as kv:
-            for key, value in values.items():
-                kv.put(key, value)
-            delete_while_running(cluster, node)
-            kv.put("later", 1)
-            assert kv.get("key0") == values["key0"]
-        eventually(lambda: node_directory.has_segments(node) and not (node / "incomplete").exists(), "it is rewritten")
-    with LocalCluster(data_dir=tmp_path) as cluster, cluster.client(timeout_s=20) as kv:
-        assert kv.mget([*values, "later"]) == [*values.values(), 1]
-
-
 def test_verify_on_a_tar_archive_says_to_unpack_it(backup, tmp_path) -> None:
     status, result = command(verify, shutil.make_archive(tmp_path / "backup", "tar", backup / "data"))
     assert status == 1
@@ -213,19 +189,6 @@ def test_recovered_only_copy_is_served_only_after_an_adoption(tmp_path) -> None:
         assert cluster.health()["lost_shards"] == 4
         succeed("admin", "adopt-shards", "--all-lost", "--yes", "--manager", cluster.manager)
         kv.put("later", 1)
-
-
-def test_node_that_stops_just_after_a_rewrite_resumes_without_a_warning(tmp_path) -> None:
-    node = tmp_path / "server1"
-    with LocalCluster(1, shards=4, data_dir=tmp_path) as cluster, cluster.client() as kv:
-        kv.mput(DATA)
-        pid, deadline = cluster.status()["nodes"][0]["pid"], time.monotonic() + 30
-        delete_while_running(cluster, node)
-        while not node_directory.has_segments(node) or (node / "incomplete").exists():  # no pause: the window is short
-            assert time.monotonic() < deadline
-        os.kill(pid, signal.SIGTERM)
-    with LocalCluster(data_dir=tmp_path) as cluster, cluster.client() as kv:
-        assert kv.mget(DATA) == list(DATA.values())
 
 
 def test_start_warning_that_is_an_error_stops_the_cluster(tmp_path) -> None:

@@ -1,4 +1,4 @@
-"""A disk that hangs delays only writes, is logged and reported meanwhile, and is handed over (SAFETY 34, 70)."""
+"""A disk that hangs delays only writes and is reported, and its node is suspended (SAFETY 34, 70)."""
 
 import os
 import sys
@@ -86,7 +86,7 @@ def test_reads_continue_while_every_call_on_a_shared_disk_hangs(tmp_path, monkey
         assert kv.get("during") == 1
 
 
-def test_node_with_a_hung_disk_is_excused_and_rewrites_its_wal_afterwards(tmp_path, monkeypatch):
+def test_node_with_a_hung_disk_leaves_its_shards_and_is_backfilled_afterwards(tmp_path, monkeypatch):
     data = tmp_path / "data"
     flag = prepare_disk(tmp_path, monkeypatch, data / "server1", ALL_CALLS)
     items = {f"key{number}": number for number in range(20)}
@@ -95,7 +95,7 @@ def test_node_with_a_hung_disk_is_excused_and_rewrites_its_wal_afterwards(tmp_pa
         flag.touch()
         try:
             kv.mput(items, timeout_s=50)
-            eventually(lambda: troubles(cluster) == {"server1": "failed"}, "the node is excused")
+            assert troubles(cluster) == {"server1": "hung"}
         finally:
             flag.unlink()
         cluster.wait_healthy(60)

@@ -70,7 +70,6 @@ def test_rule_70_unlogged_write_is_never_read_and_the_wal_stays_complete():
     cluster = Cluster(1)
     cluster.fill("server1")
     cluster.write(KEYS[:1])
-    assert not cluster.drives["server1"].is_marked
     assert cluster.get(cluster.writer, KEYS[:1], 500.0) != {KEYS[0]: None}
     assert cluster.restart("server1") == OLD
 
@@ -81,22 +80,6 @@ def test_rule_70_write_that_waits_for_room_is_acknowledged_once_it_is_logged(nod
     cluster.clock.after(1000.0, cluster.fill(*cluster.nodes).free)
     assert cluster.write(KEYS) == {wire.OK}
     assert cluster.restart(*cluster.nodes) == dict.fromkeys(KEYS)
-
-
-@pytest.mark.parametrize("seed", range(3))
-def test_rule_70_no_write_is_acknowledged_when_all_disks_fail_at_once(seed):
-    cluster = Cluster(3, seed)
-    for drive in cluster.drives.values():
-        drive.is_failing = True
-    assert wire.OK not in cluster.write(dict.fromkeys(KEYS[:6], "new"))
-    assert cluster.write(NEW) == {wire.NO_ROOM}
-    assert cluster.get(cluster.writer, KEYS[6:]) == dict.fromkeys(KEYS[6:], "old")
-
-
-def test_rule_70_one_failed_disk_fails_no_write():
-    cluster = Cluster(3)
-    cluster.drives["server1"].is_failing = True
-    assert cluster.write(NEW) == cluster.write(KEYS) == {wire.OK}
 
 
 @pytest.mark.parametrize("size", [10, 300_000, 2_000_000])
@@ -123,66 +106,55 @@ def test_wal_that_has_missed_maps_while_it_was_paused_is_not_taken_for_a_backup(
     assert cluster.get(cluster.client("reader"), KEYS) == OLD
 
 
-@pytest.mark.parametrize("is_replicated", [False, True])
-def test_write_in_doubt_is_applied_once_if_its_shard_returns_to_the_last_copy_with_a_wal(is_replicated):
-    cluster = Cluster(2)
-    cluster.drives["server2"].is_failing = True
-    assert cluster.write(NEW) == {wire.OK}
-    cluster.advance(2000.0)
-    send, lost = cluster.from_node, wire.REPLY if is_replicated else wire.BATCH
-    cluster.from_node = lambda node, to, frame: frame[wire.KIND_OFFSET] == lost or send(node, to, frame)
-    now_ms = cluster.writer.now_ms()
-    cluster.writer.core.submit(call := Call(operations.APPEND, KEYS[:1], ["+"], now_ms, now_ms + 30_000))
-    cluster.writer.wake_in(0.0)
-    cluster.advance(20.0)
-    cluster.writer.pause()
-    cluster.crash_node("server1")
-    del cluster.from_node
-    cluster.advance(3000.0)
-    assert cluster.served() != is_replicated, "a write that may be on no disk is not shown"
-    cluster.crash_node("server2")
-    cluster.start_node("server1")
-    cluster.start_node("server2")
-    cluster.adopt_lost()
-    cluster.writer.resume()
-    assert cluster.until(lambda: call.done, 30_000)
-    assert cluster.get(cluster.writer, KEYS[:1]) == {KEYS[0]: "new+"}
-
-
-def with_excused_node(seed=1):
+def with_suspended_node(seed=1, nodes=2):
     """Return a cluster in which server1 has missed a delete of the first key and new values of the others."""
-    cluster = Cluster(2, seed)
+    cluster = Cluster(nodes, seed)
     volume = cluster.fill("server1")
     cluster.advance(3000.0)
     assert cluster.write(NEW) == cluster.write(KEYS[:1]) == {wire.OK}
-    assert cluster.troubles() == ["failed", ""]
-    cluster.advance(500.0)  # server1 learns that those writes are committed
+    assert cluster.troubles()[0] == "paused"
+    assert {len(shard.replicas) for shard in cluster.map.shards} == {nodes - 1}
     return cluster, volume
 
 
-def test_rule_71_wal_that_was_repaired_in_place_has_everything():
-    cluster, volume = with_excused_node()
+@pytest.mark.parametrize("nodes", [2, 3])
+def test_rule_70_suspended_node_gets_its_shards_back_when_its_disk_has_room(nodes):
+    cluster, volume = with_suspended_node(nodes=nodes)
+    node = cluster.nodes["server1"]
     volume.free()
-    volume.fill(leave_bytes=7000)
-    assert cluster.until(lambda: cluster.map.members[cluster.nodes["server1"].boot].disk)
-    assert cluster.counters["WALs repaired in place"] == 1
+    assert cluster.until(lambda: cluster.is_healthy() and node.core.primary.active)
     assert cluster.restart("server1") == NEW | {KEYS[0]: None}
 
 
-def test_rule_71_node_becomes_a_primary_again_when_its_disk_has_room():
-    cluster, volume = with_excused_node()
-    assert not cluster.nodes["server1"].core.primary.active
+def test_rule_70_suspended_node_gets_no_shard_while_its_disk_is_nearly_full():
+    cluster, volume = with_suspended_node()
     volume.free()
-    assert cluster.until(lambda: cluster.is_healthy() and len(cluster.nodes["server1"].core.primary.active) == 2)
+    volume.fill(leave_bytes=4000)
+    assert cluster.until(lambda: cluster.troubles() == ["full", ""])
+    version = cluster.map.version
+    cluster.advance(10_000.0)
+    assert (cluster.troubles(), cluster.map.version) == (["full", ""], version)
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_rule_70_last_logged_copy_can_be_adopted_if_the_node_without_a_disk_stops_last(seed):
-    cluster, _ = with_excused_node(seed)
+def test_rule_70_cluster_that_stops_with_a_suspended_node_needs_no_operator(seed):
+    cluster, _ = with_suspended_node(seed)
+    assert cluster.restart("server1", "server2") == NEW | {KEYS[0]: None}
+
+
+def test_rule_70_suspended_node_keeps_its_copies_for_an_adoption():
+    cluster, _ = with_suspended_node()
     cluster.crash_node("server2")
-    assert cluster.until(lambda: len(cluster.nodes["server1"].core.primary.active) == 4)
-    assert cluster.write(OLD) == {wire.NO_ROOM}
-    assert cluster.restart("server1", "server2", adopts=True) == NEW | {KEYS[0]: None}
+    assert cluster.restart("server1", adopts=True) == OLD
+
+
+def test_rule_70_restarted_manager_suspends_the_node_again():
+    cluster, _ = with_suspended_node()
+    cluster.crash_manager()
+    cluster.start_manager()
+    cluster.advance(5000.0)
+    assert cluster.write(OLD) == {wire.OK}
+    assert {(len(shard.replicas), shard.learners) for shard in cluster.map.shards} == {(1, ())}
 
 
 def test_rule_71_shared_disk_that_fills_moves_no_shard():
@@ -224,55 +196,7 @@ def test_rule_71_stale_copy_is_kept_on_a_full_disk_while_no_replica_is_up():
     assert len(stale.copies) == 4
 
 
-def test_rule_70_node_with_the_last_logged_copy_is_not_excused():
-    cluster, _ = with_excused_node()
-    cluster.crash_node("server2")
-    assert cluster.until(lambda: len(cluster.nodes["server1"].core.primary.active) == 4)
-    cluster.fill("server2")
-    cluster.start_node("server2")
-    cluster.advance(3000.0)
-    assert cluster.troubles() == ["failed", "paused"]
-    assert cluster.restart("server1", "server2", adopts=True) == NEW | {KEYS[0]: None}
-
-
-def test_rule_70_dead_replica_with_the_last_wal_is_not_removed_in_favour_of_a_silent_one():
-    cluster, _ = with_excused_node()
-    excused = cluster.nodes["server1"].boot
-    cluster.supervised = False
-    cluster.crash_node("server1")
-    cluster.crash_node("server2")
-    assert cluster.until(lambda: excused not in cluster.manager.core.state.liveness.fresh)
-    cluster.start_node("server2")  # this proves the death of its predecessor, while server1 is only suspected
-    cluster.advance(10_000.0)
-    assert cluster.served()
-    assert cluster.get(cluster.writer, KEYS) == NEW | {KEYS[0]: None}
-
-
-@pytest.mark.parametrize("is_supervised", [False, True])
-def test_rule_70_last_wal_is_not_removed_in_favour_of_a_replica_that_has_just_stopped_too(is_supervised):
-    cluster, _ = with_excused_node()
-    cluster.supervised = False
-    cluster.crash_node("server1")
-    cluster.supervised = is_supervised
-    cluster.crash_node("server2")
-    cluster.advance(50.0 if is_supervised else 5.0)
-    cluster.start_node("server2")  # its predecessor is proven dead before server1 is suspected
-    cluster.advance(10_000.0)
-    assert cluster.served()
-    assert cluster.get(cluster.writer, KEYS) == NEW | {KEYS[0]: None}
-
-
-def test_rule_70_forced_drain_keeps_the_last_replica_that_logs():
-    cluster, volume = with_excused_node()
-    cluster.send_admin("drain", name="server2", force=True)
-    cluster.advance(5000.0)
-    assert {len(shard.replicas) for shard in cluster.map.shards} == {2}
-    volume.free()
-    assert cluster.until(lambda: cluster.alive() == {"server1"})
-    assert cluster.restart("server1") == NEW | {KEYS[0]: None}
-
-
-def test_rule_70_paused_node_is_not_excused_in_favour_of_a_full_one():
+def test_rule_70_paused_node_is_not_suspended_in_favour_of_a_full_one():
     cluster = Cluster(2)
     cluster.fill("server1")
     cluster.fill("server2", reserve_bytes=500)

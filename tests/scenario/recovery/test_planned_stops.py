@@ -3,6 +3,7 @@
 import pytest
 
 from tests.scenario.recovery.clusters import NEW, OLD, InMemory, Stoppable
+from tests.scenario.recovery.old_release import continue_without_wal
 from zkv.core import operations
 from zkv.core.derived_timers import HANDOVER_MAX_MS, HANDOVER_MS
 from zkv.core.manager.membership.roster import DRAIN_NOTICE_MS
@@ -95,8 +96,8 @@ def test_rule_72_replica_that_has_crashed_unnoticed_is_no_heir():
 def test_rule_72_replica_without_a_wal_is_no_heir():
     cluster = Stoppable(nodes=2, replicas=2)
     cluster.supervised = False
-    cluster.interceptor = lambda kind, *_: kind == wire.JOIN
-    cluster.manager.core.roster.set_disk(cluster.nodes["server2"].boot, False)
+    continue_without_wal(cluster.nodes["server2"])
+    assert cluster.until(lambda: not cluster.map.members[cluster.nodes["server2"].boot].disk)
     cluster.terminate("server1")
     assert all("server1" in names for _, names in cluster.placement())
 

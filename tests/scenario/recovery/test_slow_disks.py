@@ -6,11 +6,13 @@ import pytest
 
 from tests.scenario.collection_calls import evaluation
 from tests.scenario.managed_cluster import ManagedCluster
+from tests.scenario.recovery.old_release import continue_without_wal
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import Announcement, read
+from zkv.core.shardmap import shard_of
 
 OLD = {"key": "old", "other": "old"}
 
@@ -114,21 +116,43 @@ def test_rule_34_takeover_waits_for_the_sync_of_the_new_primary():
 
 
 @pytest.mark.parametrize("hung", [0, 1], ids=["primary", "backup"])
-def test_rule_70_disk_that_stays_hung_is_handed_over_and_returns(hung):
+def test_rule_70_node_whose_disk_stays_hung_is_suspended_and_returns(hung):
     cluster = Cluster()
     node = cluster.replicas[hung]
     cluster.stall([node])
     call = cluster.begin_put()
-    assert cluster.until(lambda: call.done)
-    assert (call.failures, cluster.map.members[node.boot].disk) == ({}, False)
-    assert cluster.map.shards[0].primary != node.boot
+    cluster.advance(5000.0)
+    assert (call.done, call.failures) == (True, {})
+    assert node.boot not in cluster.map.shards[0].replicas
     cluster.stall([node], 0.0)
     assert cluster.until(lambda: cluster.manager.core.status()["health"] == "healthy")
+    assert node.boot in cluster.map.shards[0].replicas
 
 
+def test_rule_70_hung_disk_that_idle_nodes_share_moves_nothing():
+    class Large(ManagedCluster):
+        has_drives = True
+
+    cluster = Large(nodes=6, replicas=3, shards=24, scatter_width=5)
+    cluster.form()
+    writer = cluster.client("writer")
+    cluster.put(writer, OLD)
+    cluster.advance(3000.0)
+    version = cluster.map.version
+    for drive in cluster.drives.values():
+        drive.stalls_until_ms = cluster.clock.now_ms + 8000.0
+    call = cluster.ask(writer, operations.PUT, ["key"], ["new"], 20_000.0)
+    cluster.advance(5000.0)
+    hung = {int(event.data["boot"], 16) for event in cluster.manager.core.log.of_kinds(["disk"])}
+    assert cluster.map.version == version
+    assert (call.failures, hung) == ({}, set(cluster.map.shards[shard_of("key", 24)].replicas))
+
+
+@pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_rule_70_write_whose_syncs_have_all_failed_is_not_shown_before_a_rewrite(nodes):
+def test_rule_70_write_whose_syncs_have_all_failed_is_not_shown_before_a_restart(nodes, seed):
     cluster = Cluster(nodes)
+    cluster.disk_rng.seed(seed)
     cluster.stall(cluster.replicas, 50.0)
     call = cluster.begin_put()
     cluster.advance(10.0)
@@ -137,38 +161,36 @@ def test_rule_70_write_whose_syncs_have_all_failed_is_not_shown_before_a_rewrite
     for _ in range(10):
         cluster.advance(300.0)
         assert not cluster.shows_new_value()
-    assert (cluster.counters["failed syncs"], call.done) == (nodes, False)
+    assert (cluster.counters["failed syncs"], cluster.alive()) == (nodes, set())
+    assert not call.done or call.failures[0].unknown
     for node in cluster.replicas:
         node.drive.is_failing = False
-    assert cluster.until(lambda: call.done)
-    assert (call.failures, cluster.shows_new_value()) == ({}, True)
+    assert cluster.until(cluster.served)
+    assert cluster.get(cluster.reader, ["other"]) == {"other": "old"}
 
 
 def test_rule_70_write_on_one_of_three_disks_is_not_acknowledged_and_reads_continue():
     cluster = Cluster()
     _, *backups = cluster.replicas
-    for node in backups:
-        node.drive.is_failing = True
     call = cluster.begin_put()
-    cluster.advance(3000.0)
+    for node in backups:
+        continue_without_wal(node)
+    cluster.advance(1000.0)
     assert not call.done
     assert not cluster.ask(cluster.reader, operations.PUT, ["other"], ["new"]).failures[0].unknown
     assert cluster.get(cluster.reader, ["other"]) == {"other": "old"}
-    backups[0].drive.is_failing = False
-    assert cluster.until(lambda: call.done)
-    assert not call.failures
 
 
 def test_rule_70_primary_does_not_count_a_backup_that_knows_a_newer_map():
-    """The backups learn that they have no disks, and acknowledge the batch. The primary gets no map."""
+    """The backups of zkv 0.8 learn that they have no disks, and acknowledge the batch. The primary gets no map."""
     cluster = Cluster()
     primary, *backups = cluster.replicas
-    for node in backups:
-        node.drive.is_failing = True
     cluster.interceptor = lambda kind, _, receiver, __: receiver is primary and kind in (wire.MAP, wire.MAP_DELTA)
     call = cluster.begin_put()
+    for node in backups:
+        continue_without_wal(node)
     cluster.advance(500.0)
-    assert all(node.core.state.wal.disk.is_exempt for node in backups)
+    assert all(node.core.wal.is_disqualified for node in backups)
     assert not call.done
 
 

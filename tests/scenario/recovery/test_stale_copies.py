@@ -340,19 +340,18 @@ def test_stale_copy_is_kept_from_a_manager_that_has_continued_from_an_older_map(
     assert cluster.adopt() == NEW
 
 
-def hang_until_excused(cluster, name):
-    """Hang the disk of a node, so that it cannot even mark its WAL. Return the time at which the manager has heard."""
+def hang_until_suspended(cluster, name):
+    """Hang the disk of a node. Return the time at which the manager has heard."""
     node = cluster.nodes[name]
     node.drive.stalls_writes = True
     node.drive.stalls_until_ms = inf
     cluster.write(NEW)
-    assert cluster.until(lambda: not cluster.map.members[node.boot].disk)
+    assert cluster.until(lambda: node.boot not in cluster.map.shards[0].replicas)
     return cluster.manager.core.log.of_kinds(["disk"])[0].time_ms
 
 
 def restart_alone(cluster, name):
     """Start a node whose disk has hung, and return the status's description of the newest copy."""
-    assert not cluster.drives[name].is_marked
     cluster.drives[name].stalls_until_ms = 0
     cluster.start_nodes(name)
     assert cluster.until(lambda: cluster.status().get("stale_copies"))
@@ -360,22 +359,22 @@ def restart_alone(cluster, name):
     return copy
 
 
-def test_rule_35_copy_of_an_excused_replica_is_described_as_incomplete_since_its_disk_hung():
+def test_copy_of_a_suspended_replica_is_whole_and_dates_from_when_its_disk_hung():
     cluster = RightClocks(nodes=2, shards=1, min_in_sync=1)
-    hung_ms = hang_until_excused(cluster, "server2")
+    hung_ms = hang_until_suspended(cluster, "server2")
     cluster.advance(5000)
     events = cluster.manager.core.log.of_kinds(KINDS)  # a real manager stores them, but the simulated one does not
     cluster.crash_manager()
     cluster.stop_nodes()
     cluster.restart_manager_on(replace(cluster.durable, events=tuple(events)))
     copy = restart_alone(cluster, "server2")
-    assert (copy["incomplete"], copy["out_of_sync_ms"]) == (True, hung_ms)
+    assert (copy["incomplete"], copy["out_of_sync_ms"]) == (False, hung_ms)
 
 
-def test_copy_of_an_excused_replica_that_the_map_has_forgotten_dates_from_when_its_disk_hung():
+def test_copy_of_a_suspended_replica_that_the_map_has_forgotten_dates_from_when_its_disk_hung():
     cluster = Cluster(nodes=2, shards=1, min_in_sync=1)
     boot = cluster.nodes["server2"].boot
-    hung_ms = hang_until_excused(cluster, "server2")
+    hung_ms = hang_until_suspended(cluster, "server2")
     cluster.advance(5000)
     cluster.stop_nodes("server2")
     cluster.advance(FORGET_DEAD_MS + 5000)
@@ -388,9 +387,10 @@ def test_copy_of_an_excused_replica_that_the_map_has_forgotten_dates_from_when_i
 def test_disk_that_has_recovered_from_a_hang_does_not_date_a_copy():
     cluster = Cluster(nodes=2, shards=1, min_in_sync=1)
     node = cluster.nodes["server2"]
-    hang_until_excused(cluster, "server2")
+    hang_until_suspended(cluster, "server2")
     node.drive.stalls_until_ms = 0
-    assert cluster.until(lambda: cluster.map.members[node.boot].disk)
+    assert cluster.until(lambda: node.boot in cluster.map.shards[0].replicas)
+    cluster.advance(500)  # the node logs that map
     cluster.stop_in_turn("server2", "server1")
     death = cluster.manager.core.log.of_kinds(["death"])[0]
     copy = restart_alone(cluster, "server2")

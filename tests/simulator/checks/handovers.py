@@ -32,7 +32,18 @@ class CheckedManager(RandomManager, CountCheckingManager):
         for effect in effects:
             if isinstance(effect, Persist) and effect.delta is not None:
                 _check_handover(self.state, old, effect.delta)
+                _check_suspension(self.state, old, effect.delta)
         return effects
+
+
+def _check_suspension(state: ClusterState, old: ShardMap, delta: Delta) -> None:
+    """Check that a suspended node that is up leaves a shard only to a replica that is up too (SAFETY 70)."""
+    members = state.map.members
+    suspended = {boot for boot in state.roster.suspended if boot in members and members[boot].state == UP}
+    for number, entry in delta.shards.items() if suspended else ():
+        leaving = suspended.intersection(old.shards[number].replicas).difference(entry.replicas)
+        if leaving and not state.map.has_replica_up(entry):
+            raise Violation("discarded-copy", f"a suspended node has left shard {number} without a replica: {entry}")
 
 
 def _check_handover(state: ClusterState, old: ShardMap, delta: Delta) -> None:

@@ -99,8 +99,8 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
         "commit groups with a member that only reads",
     ),
     69: ("writes dropped after their clients left",),
-    70: ("paused WALs resumed", "paused WALs excused", "hung WALs excused"),
-    71: ("disks filled", "WALs repaired in place", "writes after a full disk"),
+    70: ("paused WALs resumed", "nodes suspended", "exits after a disk error"),
+    71: ("disks filled", "writes after a full disk"),
     72: ("planned stops", "handovers confirmed"),
     73: ("bank totals checked in dumps", "dump moments checked"),  # the launcher's part is not simulated
     74: ("replicas raised", "replicas lowered", "min_in_sync raised", "min_in_sync lowered"),

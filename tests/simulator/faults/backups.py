@@ -16,7 +16,6 @@ from typing import Final
 
 from tests.simulator.cluster import SimCluster
 from tests.simulator.disk import SimDisk
-from zkv.core.disk_room import NOT_DURABLE
 
 BACKUP_INTERVAL_MS: Final = (100.0, 1500.0)
 """Range of the time between two backups of all nodes."""
@@ -97,15 +96,9 @@ class Backups:
         return [boot for boot in boots if boot not in self._damaged and self._has_complete_wal(boot)]
 
     def _has_complete_wal(self, boot: int) -> bool:
-        """Return whether the WAL of a process has neither of the marks of SAFETY 35, and is not about to get one."""
-        sim = self._sim
-        node = sim.by_boot[boot]
-        if node.drive is None or node.drive.is_marked or node.drive.is_failing:
-            return False
-        if node.core.state.wal.disk.trouble in NOT_DURABLE:  # a disk that hangs takes no mark
-            return False
-        member = sim.map.members.get(boot)
-        return member is None or member.disk
+        """Return whether the WAL of a process is not marked as incomplete (SAFETY 35)."""
+        node = self._sim.by_boot[boot]
+        return node.drive is not None and not node.drive.is_marked
 
 
 __all__ = ["Backups"]

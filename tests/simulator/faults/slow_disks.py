@@ -29,8 +29,6 @@ class SlowDisks:
         self._may_inject = may_inject
         self.may_fail: Callable[[], bool] = lambda: False
         """Returns whether a disk may report errors now."""
-        self.failed: set[str] = set()
-        """The nodes whose disks have reported errors."""
         self._touched: list[SimDisk] = []
 
     def begin(self) -> None:
@@ -40,18 +38,17 @@ class SlowDisks:
     def _stall(self) -> None:
         sim = self._sim
         rng = self._rng
-        drives = [(name, node.drive) for name, node in sorted(sim.nodes.items()) if node.drive is not None]
+        drives = [node.drive for _, node in sorted(sim.nodes.items()) if node.drive is not None]
         if not drives or not self._may_inject():
             return
         duration_ms = rng.choice(STALL_MS)
         fails = self.may_fail() and rng.random() < FAILURE_SHARE
-        for name, drive in drives if rng.random() < SHARED_SHARE else [rng.choice(drives)]:
+        for drive in drives if rng.random() < SHARED_SHARE else [rng.choice(drives)]:
             self._touched.append(drive)
             drive.slowness = rng.choice(SLOWNESS)
             drive.stalls_until_ms = sim.clock.now_ms + duration_ms
             drive.stalls_writes = rng.random() < 0.5
             if fails:
-                self.failed.add(name)
                 drive.is_failing = True
                 sim.clock.after(duration_ms + rng.choice(STALL_MS), partial(_repair, drive))
         sim.counters["disks stalled"] += 1

@@ -16,8 +16,8 @@ free, every node must log again without help, and every shard must accept writes
 
 After a full stop, cluster time advances by the wall clock. Keys therefore expire only in the runs with correct clocks.
 
-With the durability "disk", writes and syncs also fail, until a node has been restored. If the last disk of a shard has
-failed, the status must report the shard as lost, and the run skips its checks of liveness.
+With the durability "disk", writes and syncs also fail, until a node has been restored. The node then exits, and
+must return without an operator.
 
 After a restore, the cluster may wait for a process that no longer exists. The simulated operator declares it dead only
 if the status asks for that, and only if the restore has erased its data. If the status reports diverged maps, the
@@ -125,6 +125,11 @@ class DiskCluster(SimCluster):
             copy = self.by_boot[entry.primary].core.state.storage.stale.copies.get(shard)
             if copy:
                 self.commit_checker.resume_from(shard, entry.primary, copy.report.position)
+        for boot in self.manager.core.roster.suspended if effect.delta else ():
+            self.counters["nodes suspended"] += any(
+                boot in self.map.shards[shard].replicas and boot not in entry.replicas
+                for shard, entry in effect.delta.shards.items()
+            )
         super().persist(effect)
         if self.on_new_timeline and effect.delta is not None and effect.delta.version != effect.delta.base + 1:
             self.on_new_timeline()
@@ -345,9 +350,6 @@ class DiskPart(Part):
             if named and sum(sim.counters[loss] for loss in STATE_LOSSES) > 1:
                 check_both_sides(sim, named)
                 return
-            if self._awaits_confirmed_loss():
-                sim.counters["shards lost with their last disk"] += 1
-                return
             raise Violation("unavailable", f"nodes with their data do not rejoin: {self.run.describe_cluster()}")
         if not self.run.wait(lambda: not self._troubles(), REJOIN_MS):
             raise Violation("no-convergence", f"nodes do not log although their disks are free: {self._troubles()}")
@@ -362,14 +364,6 @@ class DiskPart(Part):
             left = "the cluster version"
         if left:
             raise Violation("no-convergence", f"the manager has not recovered {left}: {self.run.describe_cluster()}")
-
-    def _awaits_confirmed_loss(self) -> bool:
-        """Return whether the status reports lost shards, and each of them has lost its last disk to an I/O error."""
-        sim = self.sim
-        shards = enumerate(sim.map.shards)
-        lost = [number for number, shard in shards if not any(sim.by_boot[boot].alive for boot in shard.replicas)]
-        is_reported = bool(lost) and sim.manager.core.status()["lost_shards"] == len(lost)
-        return is_reported and all(map(self.run.has_lost_last_disk, lost))
 
     def _troubles(self) -> dict[str, str]:
         nodes = (node for node in self.sim.nodes.values() if node.alive)

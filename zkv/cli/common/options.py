@@ -30,7 +30,7 @@ import sys
 import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Final, TypeVar
+from typing import IO, Any, Final, TypeVar
 
 import click
 from click.core import ParameterSource
@@ -61,6 +61,7 @@ from zkv.errors import (
     holds_secret,
     without_secrets,
 )
+from zkv.runtime.parent_process import EXIT_DISK, DiskFailed
 
 __all__ = [
     "CONTEXT",
@@ -129,6 +130,13 @@ class CommandFailure(click.ClickException):
     def exit_code(self) -> int:  # type: ignore[override]  # click declares a class variable
         return self.status
 
+    def show(self, file: IO[Any] | None = None) -> None:
+        """Print the error. The status must survive a failure to do so, as when the log is on a broken disk."""
+        try:
+            super().show(file)
+        except OSError:
+            os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # the interpreter flushes the stream when it exits
+
 
 @contextmanager
 def _escaped_errors() -> Iterator[None]:
@@ -191,6 +199,8 @@ def to_failure(error: Exception) -> CommandFailure:
         return CommandFailure(str(error), EXIT_ENTRIES_LOST)
     if isinstance(error, LockLost):
         return CommandFailure(str(error), EXIT_LOCK_LOST)
+    if isinstance(error, DiskFailed):
+        return CommandFailure(str(error), EXIT_DISK)
     if isinstance(error, ZkvError):
         return CommandFailure(str(error), EXIT_UNAVAILABLE)
     if isinstance(error, OSError):

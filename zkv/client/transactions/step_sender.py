@@ -331,7 +331,7 @@ def _part_of(share: Share, staged: int) -> tuple[Any, Any, Any]:
 def _error_of(share: Share, reply: OpResult, shard_map: ShardMap) -> ZkvError | None:
     """Return the error for a step in which an operation has failed, or None if that counts as a conflict."""
     index, details = reply.value
-    op = share.ops[index] if share.ops else steps.Op(operations.GET, "")  # a failed disk refuses any step
+    op = share.ops[index] if share.ops else steps.Op(operations.GET, "")  # a full disk refuses any step
     namespace, own_key = split(op.key)  # as outside a transaction, errors omit the caller's own namespace
     is_call = op.op == operations.COLLECTION
     is_unmet_call = is_call and reply.status == wire.UNMET

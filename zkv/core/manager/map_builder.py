@@ -6,7 +6,7 @@ has finished. From then on a version can contain these changes:
 1. Failover: remove failed members from their shards (`shards.reconfigure`).
 2. Restore lost shards from the disks of restarted nodes (`shards.disk_rejoin`).
 3. Continue lost shards from stale copies, or re-create them empty, if that is wanted (`shards.lost_shards`).
-4. In a step without any of the above, hand over the shards of stopping nodes (`shards.planned_stops`).
+4. In a step without any of the above, hand over the shards of stopping or suspended nodes (`shards.handover`).
 5. In a step without any of the above, raise the epochs for a load (`zkv.data.dump_source.fencing`).
 6. In a tick without any of the above, move shards towards their target (`shards.scheduler`).
 
@@ -20,6 +20,7 @@ from collections.abc import Container
 from zkv.core.epochs import first_epoch, first_map_version
 from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.event_log import join_names
+from zkv.core.manager.shards.handover import Heirs, hand_over
 from zkv.core.manager.shards.moves import MoveKind
 from zkv.core.manager.shards.reconfigure import (
     initial_entries,
@@ -69,6 +70,8 @@ class MapBuilder:
                 shards.update(self._reset_lost(restored=shards))
             if state.roster.stopping and not shards:
                 shards = self._hand_over()
+            if is_tick and state.roster.suspended and not shards:
+                shards = self._remove_suspended()
             if state.least_epoch and not shards:
                 shards = self._raise_epochs(version)
             if is_tick and not shards:
@@ -146,7 +149,6 @@ class MapBuilder:
         if not may_have_failures and not reports.exhausted:
             return self._restore_from_disks(version)
         draining = (boot for boot, member in roster.members.items() if member.draining)
-        without_wal = state.disks.without_wal()
         changes = reconfigure(
             state.map,
             roster.members,
@@ -157,8 +159,6 @@ class MapBuilder:
             reports.backfilled,
             last_choice=roster.excluded.union(draining, state.disks.ranks, roster.stopping),
             exhausted=reports.exhausted,
-            without_wal=without_wal,
-            unheard=roster.unheard_since_last_death(without_wal),
         )
         reports.exhausted.clear()
         self._postponed = changes.postponed
@@ -174,9 +174,7 @@ class MapBuilder:
         if not (state.losses.disk_rejoin and state.losses.lost.since_ms):
             return {}
         lost = sorted(state.losses.lost.since_ms)
-        state.losses.disk_rejoin.detect_rollbacks(
-            state.map, lost, state.roster.members, state.reports.active, state.disks
-        )
+        state.losses.disk_rejoin.detect_rollbacks(state.map, lost, state.roster.members, state.reports.active)
         restored = state.losses.disk_rejoin.restore(
             state.map,
             lost,
@@ -240,6 +238,18 @@ class MapBuilder:
         if shards:
             state.monitor.graceful_moves.end(shards)
             state.log.add("stop", f"stopping nodes have left {len(shards)} shards", shards=len(shards))
+        return shards
+
+    def _remove_suspended(self) -> dict[int, Shard]:
+        """Return the entries that take suspended nodes out of the shards that have a healthy replica (SAFETY 70)."""
+        state = self._state
+        roster = state.roster
+        healthy = state.disks.healthy
+        heirs = Heirs(healthy, healthy, last_choice=roster.excluded.union(roster.stopping))
+        shards = hand_over(state.map, roster.members, state.reports, roster.suspended, heirs)
+        if shards:
+            state.monitor.graceful_moves.end(shards)
+            state.monitor.durations.start_takeover(shards, state.now_ms)
         return shards
 
     def _raise_epochs(self, version: int) -> dict[int, Shard]:

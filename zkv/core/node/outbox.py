@@ -8,7 +8,6 @@ from zkv.core.node.entries.stored import size_of_all_stored
 from zkv.core.node.environment.context import NodeContext
 from zkv.core.node.measurements.stats import NodeStats
 from zkv.core.node.requests.replies import MAX_STEP_REPLY_BYTES, PendingReply
-from zkv.core.node.storage.wal_buffer import WalBuffer
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import PUBLISH, Address, DirectRoute
 from zkv.core.protocol.messages import KIND_OF, Refused, packed
@@ -22,9 +21,8 @@ _DIRECT_ENTRY_BYTES: Final = DIRECT_BYTES // 2 - 256
 class Outbox:
     """The outgoing frames of the current step, in order."""
 
-    def __init__(self, context: NodeContext, wal: WalBuffer, stats: NodeStats) -> None:
+    def __init__(self, context: NodeContext, stats: NodeStats) -> None:
         self._context = context
-        self._wal = wal
         self._stats = stats
         self.frames: list[tuple[Address, bytes]] = []
         """(destination, frame). Read-only for other classes."""
@@ -54,10 +52,6 @@ class Outbox:
 
     def send_reply(self, reply: PendingReply) -> None:
         """Queue a REPLY with as many of its values as the size limits allow."""
-        if self._wal.disk.refuses_writes and reply.writes:
-            has_executed = reply.statuses is None or wire.OK in reply.statuses
-            if has_executed:
-                return  # the WAL has failed since; the client retries or reports an unknown outcome (SAFETY 34)
         if (
             reply.entries
             and isinstance(reply.route, DirectRoute)

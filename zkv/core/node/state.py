@@ -59,7 +59,7 @@ class NodeState(NodeContext):
         self.cache_leases = CacheLeases(self)
         self.wal = WalBuffer(exists=has_wal)
         self.storage = Storage(self, self.wal, self.timer, limit_bytes)
-        self.outbox = Outbox(self, self.wal, self.stats)
+        self.outbox = Outbox(self, self.stats)
         self.peers = Peers(self, self.outbox, self.wal)
 
     def reset(self, settings: ClusterSettings, cluster: int, *, keep_clock: bool) -> None:

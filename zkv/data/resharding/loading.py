@@ -67,7 +67,7 @@ def _wait_until_healthy(link: AdminLink, timeout_s: float) -> None:
         status = link.status()
         for node in room.running_nodes(status):
             if node["disk_trouble"]:  # waiting would only prolong the downtime
-                raise ZkvError(f"the disk of the new {node['name']} is nearly full or has failed")
+                raise ZkvError(f"the disk of the new {node['name']} is nearly full or does not answer")
         return health_apart_from_memory(status) == "healthy" and not status["inactive_shards"]
 
     wait_for(link, is_healthy, "the new cluster to be healthy", timeout_s)

@@ -18,7 +18,7 @@ them; otherwise a background thread of the writer syncs once a second.
     space             the reserves for a disk without free space
     compaction        reclaims the space of overwritten and deleted entries
     final_rewrite     drops the history from a small WAL when the node stops
-    maintenance       schedules compaction, pauses the WAL on a full disk, and rewrites it after a failure
+    maintenance       schedules compaction, pauses the WAL on a full disk, and stops the node after an error
     overflow_reader   reads spilled values back from the WAL
     node_options      the node's options, which are recorded next to the WAL
     node_directory    offline inspection and repair of one data directory

@@ -13,6 +13,8 @@ catches up even if every step writes. While it owes little, it yields to clients
 
 On a disk that is short of space, any garbage is worth a *pass* over all segments. Compaction asks for room before each
 append, and waits if there is none (SAFETY 71).
+
+The segments of a WAL that was found incomplete are all compacted at once, so that its mark can be removed (SAFETY 35).
 """
 
 from __future__ import annotations
@@ -20,7 +22,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Generator, Iterator, Sequence
-from functools import partial
 from math import inf
 from typing import Final
 
@@ -28,7 +29,7 @@ from zkv.core.node.entries.sizes import size_of
 from zkv.core.node.storage.wal_records import EntryRow, entries_in
 from zkv.core.node.wal.port import WalPort
 from zkv.runtime.wal import writer
-from zkv.runtime.wal.segments import WalDamaged
+from zkv.runtime.wal.segments import WalDamaged, readable_records
 from zkv.runtime.wal.write_queue import WriteQueue
 from zkv.runtime.wal.writer import WalWriter
 
@@ -47,7 +48,7 @@ LONG_STEP_S: Final = 0.05
 BATCH_BYTES: Final = 32 * 1024
 """Short records are compacted in batches of up to this size."""
 QUEUED_BYTES: Final = 4 * 1024 * 1024
-"""Compaction and rewrites wait for the disk while this much is queued for it."""
+"""Compaction waits for the disk while this much is queued for it."""
 SEGMENTS_SPARE: Final = 8
 """More short segments than this also start compaction. Each restart leaves one, and must read all their headers."""
 CHECK_MS: Final = 1000.0
@@ -111,11 +112,13 @@ class Compactor:
 
     @property
     def _is_urgent(self) -> bool:
-        """Whether compaction must not rest, because writers would soon have to wait for it."""
+        """Whether compaction must not rest, because writers would soon have to wait for it, or the WAL has gaps."""
+        if self._wal.has_gaps:
+            return True
         return self._owed_bytes > writer.SEGMENT_BYTES // 8 or self._node.lacks_locations or self.is_awaited
 
     def abandon(self) -> None:
-        """Drop the work in progress, because the WAL has failed or is paused."""
+        """Drop the work in progress, because the WAL is paused."""
         self._work = None
         self._owed_bytes = 0
         self._waits_since_s = inf
@@ -150,8 +153,7 @@ class Compactor:
                 is_making_up = self._owed_bytes > most_owed_bytes
             if self._owed_bytes <= 0 or now_s >= until_s:
                 break
-            # An append that pauses or fails the WAL leads to `abandon`, which drops the work.
-            if self.is_waiting or self._queue.is_awaited or self._work is None:
+            if self.is_waiting or self._queue.is_awaited or self._wal.failure is not None:
                 break
         else:
             self._work = None
@@ -172,7 +174,7 @@ class Compactor:
             if self._logged_bytes - live_bytes >= max(PASS_BYTES, min(size // 20, wal.free_bytes() // 4)):
                 self._pass_end = wal.segments.active
                 self._logged_bytes = live_bytes
-        if node.lacks_locations or oldest <= self._pass_end:
+        if wal.has_gaps or node.lacks_locations or oldest <= self._pass_end:
             return True
         if not wal.segments.finished or oldest > self._written:
             return False
@@ -191,7 +193,7 @@ class Compactor:
             if self._has_little_data():
                 yield from self._replace_finished()
             else:
-                yield from self.compact_oldest()
+                yield from self._compact_oldest()
 
     def _has_little_data(self) -> bool:
         """Return whether it is much less work to append all entries than to search the finished segments for them."""
@@ -199,9 +201,9 @@ class Compactor:
         node = self._node
         if node.reads_values:  # some values may be only in those segments
             return False
-        if node.has_chains:  # only `compact_oldest` makes the node forget them
+        if node.has_chains:  # only `_compact_oldest` makes the node forget them
             return False
-        if wal.room.is_short or wal.reserves.has_hidden_limit:  # `compact_oldest` asks for room before each append
+        if wal.room.is_short or wal.reserves.has_hidden_limit:  # `_compact_oldest` asks for room before each append
             return False
         _, oldest_bytes = wal.segments.finished[0]
         return node.live_bytes() <= LIVE_SHARE * min(oldest_bytes, writer.SEGMENT_BYTES)
@@ -211,14 +213,14 @@ class Compactor:
         wal = self._wal
         first = wal.segments.active
         for _ in self._node.rewrite():
-            size = yield from self.append(both_reserves=True)
+            size = yield from self._append()
             self._owed_bytes -= int(size / LIVE_SHARE)
-            if self._node.reads_values:  # overflow was turned on, and `rewrite` would wait for values from disk
+            if self._node.reads_values:  # overflow was turned on, and `rewrite` needs every value in memory
                 return
-        yield from self._queue.retire(first, partial(wal.retire, first))
+        yield from self._queue.retire(first)
         yield
 
-    def compact_oldest(self) -> Iterator[None]:
+    def _compact_oldest(self) -> Iterator[None]:
         """Compact and retire the oldest segment. Raises WalDamaged.
 
         If an append does not succeed, the caller must not resume this generator.
@@ -230,21 +232,22 @@ class Compactor:
         while fetching.is_alive():
             fetching.join(STEP_S / 4)
             yield
-        for bodies in self._read_batches(number, size):
+        batches = self._read_around_gaps(number) if wal.has_gaps else self._read_batches(number, size)
+        for bodies in batches:
             for entries in entries_in(bodies):
                 yield from self._wait_for_room(entries)
                 node.compact(entries)
-                yield from self.append(both_reserves=True)
+                yield from self._append()
             self._owed_bytes -= sum(map(len, bodies))
-        yield from self._queue.retire(number + 1, partial(wal.retire, number + 1))
+        yield from self._queue.retire(number + 1)
         yield
 
-    def append(self, *, both_reserves: bool) -> Generator[None, None, int]:
+    def _append(self) -> Generator[None, None, int]:
         """Queue the node's records, yield until more may follow, and return their size.
 
         If room is short, they are written first.
         """
-        size = self._queue.append(both_reserves=both_reserves)
+        size = self._queue.append(both_reserves=True)
         yield
         if self._queue.bytes >= QUEUED_BYTES or self._wal.room.is_short:
             yield from self._queue.until_done()
@@ -266,6 +269,14 @@ class Compactor:
             return False
         size = sum(size_of(key) + size_of(value) for _, key, _, value in entries)
         return not self._wal.has_room(size + PASS_BYTES, both_reserves=True) and self._node.has_any(entries)
+
+    def _read_around_gaps(self, number: int) -> Iterator[list[bytes]]:
+        """Yield each record that the replay has found in a segment of an incomplete WAL. Raises WalDamaged."""
+        try:
+            for _, _, body in readable_records(number, self._wal.directory.file(number)):
+                yield [body]
+        except OSError as error:
+            raise WalDamaged(f"cannot read segment {number} in {self._wal.path}: {error.strerror}") from error
 
     def _read_batches(self, number: int, size: int) -> Iterator[list[bytes]]:
         """Yield the records of a segment in batches, skipping its header. Raises WalDamaged."""

@@ -50,17 +50,13 @@ class WalDirectory:
         lock.take()
         convert_node_directory(path)
         if stored_format(path) is None:
-            self.record_format()
+            write_atomically(path / "format", FORMAT_LINE)
             with suppress(PermissionError):
                 sync_path(path.parent)
 
     def file(self, number: int) -> Path:
         """Return the path of a segment."""
         return self.path / segment_name(number)
-
-    def record_format(self) -> None:
-        """Write the file `format`."""
-        write_atomically(self.path / "format", FORMAT_LINE)
 
     def record_options(self) -> None:
         """Store the node's options, unless the file already has them."""
@@ -112,15 +108,13 @@ class WalDirectory:
             self._linked_at = None
             raise FileNotFoundError(errno.ENOENT, f"{segment_name(number)} was deleted")
 
-    def check_sizes(self, needed: list[tuple[int, int]], first: int, watchdog: DiskWatchdog) -> None:
-        """Raise OSError if a segment from number `first` on is missing, or differs from its (number, bytes).
+    def check_sizes(self, needed: list[tuple[int, int]], watchdog: DiskWatchdog) -> None:
+        """Raise OSError if a segment is missing, or differs from its (number, bytes).
 
         The first of `needed` is the active segment, which may be longer.
         """
         active, _ = needed[0]
         for number, size in needed:
-            if number < first:
-                continue
             name = segment_name(number)
             with watchdog.checks:  # one by one, because in a busy node each call waits for the interpreter's lock
                 found = os.stat(f"{self.path}/{name}").st_size

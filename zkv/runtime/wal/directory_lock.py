@@ -10,41 +10,30 @@ from pathlib import Path
 from zkv.errors import UsageError
 from zkv.runtime.files.lock import open_locked
 from zkv.runtime.system import boot_id, sync_file
-from zkv.runtime.wal.node_directory import has_segments
-from zkv.runtime.wal.segments import COPY_MARK, INCOMPLETE
+from zkv.runtime.wal.segments import COPY_MARK
 
 
 class DirectoryLock:
-    """The descriptors of a data directory and of its lock file. The methods raise OSError."""
+    """The lock file of a data directory. The methods raise OSError."""
 
     def __init__(self, path: Path, durability: str) -> None:
         self._path = path
         self._durability = durability
-        self.fd = self._directory = -1
+        self.fd = -1
 
     def take(self) -> None:
-        """Lock the directory that now has the path. Raises UsageError if another node uses it."""
+        """Lock the directory. Raises UsageError if another node uses it."""
         try:
-            lock = open_locked(self._path / "lock")
+            self.fd = open_locked(self._path / "lock")
         except BlockingIOError:
             raise UsageError(
                 f"another node uses the data directory {self._path}: stop it, or choose another one with --data-dir"
             ) from None
-        self.release()
-        self.fd = lock
-        self._directory = os.open(self._path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-
-    def take_again(self) -> None:
-        """Replace a lock that is no longer held. Raises UsageError if the path now leads to other data."""
-        self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if has_segments(self._path) and not is_same(os.fstat(self._directory), self._path):
-            raise UsageError(f"{self._path} was replaced by a directory with other data")
-        self.take()
 
     def release(self) -> None:
-        """Close both descriptors."""
-        close_all(self.fd, self._directory)
-        self.fd = self._directory = -1
+        """Unlock the directory."""
+        close_all(self.fd)
+        self.fd = -1
 
     def is_held(self) -> bool:
         """Return whether the locked file is still in its place."""
@@ -63,13 +52,6 @@ class DirectoryLock:
         mark = COPY_MARK if is_copy else ""
         os.pwrite(self.fd, (mark + " ".join(self.identity())).ljust(100).encode(), 0)
         sync_file(self.fd)
-
-    def mark_incomplete(self) -> None:
-        """Create the marker `incomplete`, unless the directory has been deleted."""
-        # Use the descriptor: the directory may have been moved, and another one may now have its name.
-        if os.fstat(self._directory).st_nlink:
-            os.close(os.open(INCOMPLETE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600, dir_fd=self._directory))
-            sync_file(self._directory)
 
 
 def close_all(*fds: int) -> None:

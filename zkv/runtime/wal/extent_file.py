@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from zkv.runtime.files.atomic import sync_path
+from zkv.runtime.files.reserve import NO_SPACE
 from zkv.runtime.system import sync_file
 from zkv.runtime.wal.segments import Extent
 
@@ -26,7 +27,10 @@ class ExtentFile:
         """When the disk is next tested with a synced write; see `PROBE_S`."""
 
     def record(self, extent: Extent) -> None:
-        """Write the extent if it has changed, or if the disk is due for a test. Raises OSError."""
+        """Write the extent if it has changed, or if the disk is due for a test. Raises OSError.
+
+        A copy-on-write file system needs room even to overwrite it. Without room, an earlier extent stays in effect.
+        """
         before = self.recorded
         is_probe = time.monotonic() >= self._probe_s
         if extent == before and not is_probe:
@@ -37,15 +41,15 @@ class ExtentFile:
             if extent.first != before.first or is_probe:  # otherwise the old extent remains valid if this write is lost
                 sync_file(fd, data_only=True)
                 self._probe_s = time.monotonic() + PROBE_S
+        except OSError as error:
+            if before.last and error.errno in NO_SPACE:
+                return
+            raise
         finally:
             os.close(fd)
         if not before.last:  # the file may be new
             sync_path(self._directory)
         self.recorded = extent
-
-    def forget(self) -> None:
-        """Assume nothing about the file, so that the next `record` writes and syncs it."""
-        self.recorded = Extent()
 
 
 def _write_all(fd: int, content: bytes) -> None:

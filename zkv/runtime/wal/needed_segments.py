@@ -71,23 +71,6 @@ class NeededSegments:
             self.active_bytes = size
             self._pin(self.active)
 
-    def abandon_active(self) -> None:
-        """Finish the active segment of a failed WAL without a sync, and skip all later files. Raises OSError."""
-        with self.lock:
-            if self.fd >= 0:
-                self.finished.append((self.active, self.active_bytes))
-            close_all(self.fd, *self.unsynced)
-            # If the listing fails, a retry must not close these numbers again: they may belong to other files by then.
-            self.fd = -1
-            self.unsynced = []
-            for number in layout.segment_files(self._directory):
-                if number > self.active:
-                    self.finished.append((number, 0))
-                    self.active = number
-            # Record the predecessor's size as 0, which no segment has. A copy that lacks the marker `incomplete` is
-            # then not mistaken for a complete WAL either.
-            self.active_bytes = 0
-
     def take_before(self, before: int) -> Iterator[tuple[int, int]]:
         """Remove and yield (number, bytes) of the finished segments below `before`. The caller must hold `lock`."""
         while self.finished and self.oldest() < before:

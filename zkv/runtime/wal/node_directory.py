@@ -87,14 +87,6 @@ def link_problem(*directories: Path) -> str:
     return ""
 
 
-def needs_rewrite(directory: Path) -> bool:
-    """Return whether the WAL of a running node is missing, unreadable or marked as incomplete."""
-    try:
-        return not has_segments(directory) or (directory / INCOMPLETE).exists()
-    except OSError:
-        return True
-
-
 def _lock_matches(directory: Path, *, ignored: str = COPY_MARK) -> bool | None:
     """Return whether the lock file records its own inode, after any `ignored` mark; None if it is missing or empty."""
     lock = directory / "lock"

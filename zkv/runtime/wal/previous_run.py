@@ -5,14 +5,19 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final
 
 from zkv.runtime.files.atomic import sync_path
+from zkv.runtime.system import sync_file
 from zkv.runtime.wal.directory import WalDirectory
 from zkv.runtime.wal.node_directory import open_wal
 from zkv.runtime.wal.retired_segments import RetiredSegments
-from zkv.runtime.wal.segments import COPY_MARK, Record
+from zkv.runtime.wal.segments import COPY_MARK, Record, read_extent, segment_files
 
 logger = logging.getLogger("zkv.node")
+
+_CHUNK_BYTES: Final = 1024 * 1024
 
 
 class PreviousRun:
@@ -31,6 +36,8 @@ class PreviousRun:
         """Whether this directory has data that was copied from another one, whose node may still be running."""
         self.has_run_here = signed_inode in (inode, COPY_MARK + inode)
         """Whether a node wrote these very files."""
+        if self.has_run_here:
+            _write_tail_again(directory.path)
         self.reader = open_wal(directory.path, is_original=self.has_run_here)
         """The segments to replay."""
         self.is_restored = bool(self.reader.files) and not self.has_run_here and not self.is_copy
@@ -76,3 +83,25 @@ class PreviousRun:
                     os.truncate(file, found.sizes[number])
                 if number >= found.extent.last or not self.is_intact:
                     sync_path(file)  # a killed process or a copy may have left it in the page cache
+
+
+def _write_tail_again(directory: Path) -> None:
+    """Write and sync the bytes beyond the extent once more, so that a replay reads only what is on disk (SAFETY 34).
+
+    After a failed sync, the kernel may keep the pages that it could not write, and treat them as written. A read then
+    returns them, and another sync succeeds without writing them. They cannot simply be cut off, because the extent is
+    recorded only once a second, and acknowledged writes follow it.
+    """
+    extent = read_extent(directory)
+    if extent.is_closed:
+        return
+    for number, file in segment_files(directory).items():
+        if number < extent.last:
+            continue
+        with file.open("r+b") as stream:
+            begin = stream.seek(extent.size if number == extent.last else 0)
+            while chunk := stream.read(_CHUNK_BYTES):
+                stream.seek(begin)
+                begin += stream.write(chunk)
+                stream.flush()
+            sync_file(stream.fileno(), data_only=True)

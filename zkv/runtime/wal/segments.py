@@ -195,7 +195,7 @@ def read_segment(number: int, file: Path) -> Generator[Record, None, int]:
             yield number, begin, body
 
 
-def _readable_records(number: int, file: Path) -> Iterator[Record]:
+def readable_records(number: int, file: Path) -> Iterator[Record]:
     """Yield all valid records of a segment, except checkpoints, skipping over invalid ones."""
     content = file.read_bytes()
     at = PREDECESSOR.size
@@ -229,7 +229,7 @@ def read_segments(
         file = files.get(number)
         if skips_damage:
             if file is not None and file.exists():
-                yield from _readable_records(number, file)
+                yield from readable_records(number, file)
             continue
         if file is None:
             raise WalDamaged(f"segment {number} of {directory} is missing")
@@ -447,7 +447,7 @@ class WalReader:
             raise WalDamaged(self.gap)
         for number, size in self.sizes.items():
             if self.is_incomplete:
-                yield from _readable_records(number, self.files[number])
+                yield from readable_records(number, self.files[number])
                 continue
             end = yield from read_segment(number, self.files[number])
             if end < size:

@@ -4,7 +4,7 @@ The loop adds *jobs*: appends, new segments, retirements and markers. A `DiskThr
 *round*, in order. With the durability "disk", the round ends with one sync. The loop then reports the results to the
 core, and starts the next round. The records of the steps in between stay in the core, and become a single append.
 
-An append that finds no room ends its round. It and the later jobs then wait until `resume` or `drop_all` is called.
+An append that finds no room ends its round. It and the later jobs then wait until `resume` is called.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ class WriteQueue:
         """The jobs of the present round, and those that wait."""
         self._added = self._awaited = 0
         """The number of jobs so far, and of those that are awaited."""
-        self._held: frozenset[range] | None = wal.retired.held
-        """The segments of stale copies that the writer has been told to keep or will be, or None if unknown."""
+        self._held = wal.retired.held
+        """The segments of stale copies that the writer has been told to keep, or will be."""
         self.bytes = 0
         """The size of the appends among the jobs."""
         self.lacking_bytes = 0
@@ -87,11 +87,11 @@ class WriteQueue:
             self.roll()
         return len(append.body)
 
-    def call(self, function: Callable[[], Location | None], append: Append | None = None) -> None:
-        """Queue a call after the node's records, unless it is queued already. It may write `append`."""
+    def call(self, function: Callable[[], None]) -> None:
+        """Queue a call after the node's records, unless it is queued already."""
         if not any(job.run == function for job in self._jobs):
             self.append()
-            self._add(_Job(function, append))
+            self._add(_Job(function))
 
     def roll(self) -> None:
         """Queue the start of a new segment."""
@@ -109,8 +109,8 @@ class WriteQueue:
             hold()
         self.call(hold)
 
-    def retire(self, before: int, retire: Callable[[], None]) -> Iterator[None]:
-        """Queue `retire`, which drops the segments below `before`, once the jobs so far are done. Yield until it is."""
+    def retire(self, before: int) -> Iterator[None]:
+        """Retire the segments below `before` once the jobs so far are done, and yield until that is done too."""
         yield from self.until_done()
         while self._node.has_unended_copies and self._wal.failure is None:
             self.append()
@@ -119,18 +119,14 @@ class WriteQueue:
         if self._wal.failure is None:
             self.hold_segments()
             self._node.on_segments_dropped(before)
-            self.call(retire)
+            self.call(partial(self._wal.retire, before))
             yield from self.until_done()
 
     def until_done(self) -> Iterator[None]:
-        """Yield until the jobs that were added so far are done or dropped."""
-        self.await_all()
+        """Yield until the jobs that were added so far are done."""
+        self._awaited = self._added
         while self.is_awaited:
             yield
-
-    def await_all(self) -> None:
-        """Make `is_awaited` true until the jobs that were added so far are done or dropped."""
-        self._awaited = self._added
 
     def _add(self, job: _Job) -> None:
         self._jobs.append(job)
@@ -163,23 +159,6 @@ class WriteQueue:
         """Let the next round repeat the append that has found no room."""
         self._is_stopped = False
 
-    def drop_all(self) -> None:
-        """Give up all jobs and the node's records, because the WAL has failed. A round in progress is ignored."""
-        for job in self._jobs:
-            if job.append is not None:
-                self._node.on_appended(job.append, None)
-        self._jobs.clear()
-        self._held = None
-        self.bytes = self.lacking_bytes = 0
-        self._is_stopped = False
-        self.drop_records()
-
-    def drop_records(self) -> None:
-        """Give up the node's records, because the WAL has failed. No append may be queued."""
-        append = self._node.take_append()
-        if append is not None:
-            self._node.on_appended(append, None)
-
     def _report(self) -> None:
         jobs = self._jobs
         while jobs and jobs[0].is_done:
@@ -187,7 +166,8 @@ class WriteQueue:
             self.lacking_bytes = 0
             if job.append is not None:
                 self.bytes -= len(job.append.body)
-                self._node.on_appended(job.append, None if self._wal.failure else job.location)
+                if job.location is not None:  # otherwise the WAL has failed, and the node is about to exit
+                    self._node.on_appended(job.append, job.location)
         if jobs and jobs[0] is self._refused:
             assert jobs[0].append is not None, "only an append raises NoRoom"
             self.lacking_bytes = len(jobs[0].append.body)

@@ -17,8 +17,7 @@ several locks takes `_files_lock`, `_sync_lock` and `segments.lock` in that orde
 A sync that hangs raises no error, so a `DiskWatchdog` times the appends and the background syncs.
 
 A write that finds no room, even in the reserves (`zkv.runtime.wal.space`), is undone and can be repeated. After any
-other I/O error, the writer sets `failure` and discards all records until `zkv.runtime.wal.maintenance` starts a
-rewrite.
+other I/O error, the writer sets `failure` and writes nothing more, and the node exits (SAFETY 70).
 """
 
 from __future__ import annotations
@@ -40,6 +39,7 @@ from zkv.errors import UsageError, ZkvError
 from zkv.runtime.files.atomic import sync_path
 from zkv.runtime.files.disk_watchdog import DiskWatchdog
 from zkv.runtime.files.reserve import NO_SPACE, UNRESERVED_BYTES, free_bytes, release_kept_space
+from zkv.runtime.parent_process import DiskFailed
 from zkv.runtime.system import sync_file
 from zkv.runtime.wal import segments as layout
 from zkv.runtime.wal.directory import WalDirectory
@@ -71,6 +71,7 @@ RELEASE_ATTEMPTS: Final = 16
 """How often a write is repeated if other processes take the space that a reserve has released for it."""
 SYNC_S: Final = 1.0
 """Interval between background syncs."""
+_DISK_ERRORS: Final = frozenset((errno.EIO, errno.EROFS, *NO_SPACE))
 _IF_SLOW: Final = {
     "process": "a power failure can lose more than the last second of writes, and a stop waits for the disk",
     "disk": "writes wait until other replicas continue without this disk, and a stop waits for it",
@@ -79,8 +80,8 @@ _IF_SLOW: Final = {
 
 
 class WalWriter:
-    """The WAL of one node, which holds the lock on its data directory. Raises UsageError if the directory is
-    unusable.
+    """The WAL of one node, which holds the lock on its data directory. Raises DiskFailed if the disk is broken
+    or full, and UsageError if the directory is unusable for another reason.
     """
 
     def __init__(self, directory: str | Path, *, durability: str = "process", options: str = "") -> None:
@@ -95,6 +96,8 @@ class WalWriter:
             self.previous = PreviousRun(self.directory)
         except OSError as error:
             self._lock.release()
+            if error.errno in _DISK_ERRORS:
+                raise DiskFailed(f"cannot use the data directory {directory}: {_reason(error)}") from error
             raise UsageError(
                 f"cannot use the data directory {directory}: {_reason(error)}; choose another one with --data-dir"
             ) from error
@@ -107,6 +110,8 @@ class WalWriter:
         self.is_incomplete = found.is_incomplete
         """Whether the directory is marked as incomplete, so that no later run treats it as up to date (SAFETY 35)."""
         self.segments = NeededSegments(self.path, found.sizes)
+        self._last_with_gaps = max(found.sizes, default=0) if found.is_incomplete else 0
+        """The segments up to this one were found with that mark."""
         self._zeros = ZeroTail()
         self._extent = ExtentFile(self.path)
         self.retired = RetiredSegments(self.directory, self._extent, self.segments.lock)
@@ -120,22 +125,18 @@ class WalWriter:
         self._appended = self.synced_appends = 0
         """Number of calls to `append`, and how many of them have been synced."""
         self._written_appends = 0
-        """How many of them have been written, without a gap."""
+        """How many of them have been written."""
         self._is_roll_claimed = False
         self.failure: str | None = None
-        """Why the WAL cannot be written at present, or None if it can."""
+        """The error that has ended the WAL, or None if it can be written."""
         self.reserves = WalReserves(self.path)
         self.room = Room()
         """What the free space allowed when it was last measured."""
         self._unmeasured_bytes = 0
-        self.rewritten_from = 0
-        """The segment with which the last rewrite began."""
-        self._lacks_entries = False
-        """Whether that rewrite is unfinished. `synced_appends` does not advance until it is finished."""
         self._files_lock = threading.Lock()
         """Held while files are checked or deleted."""
         self._sync_lock = threading.Lock()
-        self._syncer = SyncThread(self._sync_in_background, SYNC_S)
+        self._syncer = SyncThread(self.check, SYNC_S)
         self.watchdog = DiskWatchdog(logger, f"the WAL in {self.path}", _IF_SLOW[durability])
 
     def unmark_copy(self) -> None:
@@ -193,6 +194,11 @@ class WalWriter:
         """Yield the records of a segment up to the first invalid one. Return the number of valid bytes."""
         return layout.read_segment(number, self.directory.file(number))
 
+    @property
+    def has_gaps(self) -> bool:
+        """Whether the oldest segment is from an incomplete WAL, so that it may have invalid records (SAFETY 35)."""
+        return self.segments.oldest() <= self._last_with_gaps
+
     def prefetch(self, number: int) -> threading.Thread:
         """Start and return a thread that loads a segment into the page cache, so that `read` does not wait for the
         disk.
@@ -214,13 +220,14 @@ class WalWriter:
         self.previous.reader = WalReader(self.path, is_original=True)
         self.segments.finished.clear()
         self.is_incomplete = False
+        self._last_with_gaps = 0
         self._created_ns = time.time_ns()
         return aside
 
     # --- writing -----------------------------------------------------------------------------------------------------
 
     def begin(self, header: bytes) -> None:
-        """Open a new segment that starts with `header`, and start the background sync. Raises ZkvError."""
+        """Open a new segment that starts with `header`, and start the background sync. Raises DiskFailed."""
         self.watchdog.start()
         leave_bytes = min(UNRESERVED_BYTES, self.free_bytes())
         release_kept_space(self.path)
@@ -233,7 +240,7 @@ class WalWriter:
             self._lock.sign(is_copy=self.is_copy)  # last: the header records that a WAL was not intact
         if self.failure is not None:
             self.watchdog.close()
-            raise ZkvError(f"the node cannot write to its data directory {self.path}: {self.failure}")
+            raise DiskFailed(f"the node cannot write to its data directory {self.path}: {self.failure}")
         self.measure(leave_bytes)
         self._syncer.start()
 
@@ -256,7 +263,7 @@ class WalWriter:
             except OSError as error:
                 self.fail(_reason(error))
         self._appended += 1
-        if self.failure is None and not self._lacks_entries:
+        if self.failure is None:
             self._written_appends = self._appended
         if header is not None and self.claim_roll(0):
             self.roll(header())
@@ -401,8 +408,7 @@ class WalWriter:
                 # The kernel reports a failed sync once and drops the data, so a later success proves nothing.
                 raise OSError(errno.EIO, self.failure)
             self._synced = upto
-            if not self._lacks_entries:
-                self.synced_appends = appended
+            self.synced_appends = appended
 
     def _sync_and_record(self, *, is_closed: bool = False) -> None:
         """Sync, record the extent, and then delete the retired segments that are not needed. Raises OSError."""
@@ -427,31 +433,27 @@ class WalWriter:
         with self.watchdog.checks:
             self.directory.check_files(active, written)
             self._zeros.check()
-        self.directory.check_sizes(needed, self.rewritten_from, self.watchdog)
+        self.directory.check_sizes(needed, self.watchdog)
 
     def check(self) -> None:
-        """Check the files and sync now, as the background thread does every second. An error sets `failure`."""
-        with self._files_lock, self._catch_io_errors():
-            if self.failure is None:
-                self._check_files()
-                self._sync_and_record()
-
-    def _sync_in_background(self) -> None:
-        """Check the files and sync. The background thread calls this every `SYNC_S`, and on request."""
+        """Check the files, sync, and measure the free space. An error sets `failure`."""
         with self._files_lock, self._catch_io_errors():
             if self.failure is None:
                 self._check_files()
                 with self.watchdog.background:
                     self._sync_and_record()
-            elif self._lock.is_held():
-                self._delete_retired()
-            self.measure()
+                self.measure()
 
     # --- failures ----------------------------------------------------------------------------------------------------
 
     def fail(self, reason: str) -> None:
         """Stop writing, and record the reason unless the WAL has already failed."""
         self.failure = self.failure or reason
+
+    def raise_if_failed(self) -> None:
+        """Raise DiskFailed if `failure` is set."""
+        if self.failure is not None:
+            raise DiskFailed(f"cannot write the WAL in {self.path}: {self.failure}")
 
     @contextmanager
     def _catch_io_errors(self) -> Iterator[None]:
@@ -460,57 +462,14 @@ class WalWriter:
         except OSError as error:
             self.fail(_reason(error))
 
-    def mark_incomplete(self) -> None:
-        """Try to record on disk that the WAL lacks writes. `is_incomplete` then says whether that has succeeded."""
-        self.is_incomplete = False
-        with suppress(OSError):
-            self._lock.mark_incomplete()
-            self.is_incomplete = True
-
     def mark_complete(self) -> None:
-        """Remove the `incomplete` marker. An I/O error sets `failure`."""
-        with self._catch_io_errors():
-            (self.path / INCOMPLETE).unlink(missing_ok=True)
-            sync_path(self.path)
-        self.is_incomplete = False
-
-    def start_rewrite(self, header: bytes, needed_bytes: int, appends: int) -> None:
-        """Start the segment from which all entries will be written again, and clear `failure`.
-
-        `appends` is the number of appends so far, including those that were dropped without a call of `append`.
-        `finish_rewrite` retires the older segments. Raises OSError or UsageError if the directory is still not
-        writable.
-        """
-        with self._files_lock, self._sync_lock:
-            if not self._lock.is_held():
-                self._lock.take_again()
-                self.reserves.close()  # the new directory may be on another disk
-            self.mark_incomplete()
-            if not self.is_incomplete:
-                raise OSError(errno.EIO, self.failure or f"cannot create {INCOMPLETE}")
-            if not self.has_room(needed_bytes, both_reserves=False):
-                raise OSError(errno.ENOSPC, f"the disk is full, and {needed_bytes:,} bytes are needed")
-            self.reserves.release(1, both=True)  # for the small files
-            self.directory.record_format()  # the file may have been lost
-            self.directory.record_options()
-            self._lock.sign(is_copy=self.is_copy)
-            self._zeros.forget()
-            self.segments.abandon_active()
-            self._roll(header)
-            self.rewritten_from = self.segments.active
-            self._lacks_entries = True
-            self._appended = appends
-            self._is_roll_claimed = False
-            self._extent.forget()
-            self.failure = None
+        """Sync, and remove the `incomplete` marker of a WAL that no longer `has_gaps`. An error sets `failure`."""
         with self._files_lock, self._catch_io_errors():
             self._sync_and_record()
-
-    def finish_rewrite(self) -> None:
-        """Retire the segments from before the rewrite, and sync its entries. An I/O error sets `failure`."""
-        self.retire(self.rewritten_from)
-        self._lacks_entries = False
-        self.check()
+            if self._extent.recorded.first > self._last_with_gaps:  # otherwise a replay would begin before a gap
+                (self.path / INCOMPLETE).unlink(missing_ok=True)
+                sync_path(self.path)
+                self.is_incomplete = False
 
     # --- closing ------------------------------------------------------------------------------------------------------
 
@@ -519,14 +478,11 @@ class WalWriter:
         if self._syncer.is_stopped:
             return
         has_begun = self._syncer.stop()
-        if has_begun:
-            if self.failure is None:
-                with self.watchdog.event_loop, self._catch_io_errors():
-                    self._check_files()
-                    self._zeros.remove(self.segments.active_bytes)
-                    self._sync_and_record(is_closed=True)
-            if self.failure is not None:
-                logger.error("the WAL in %s is not up to date: %s", self.path, self.failure)
+        if has_begun and self.failure is None:
+            with self.watchdog.event_loop, self._catch_io_errors():
+                self._check_files()
+                self._zeros.remove(self.segments.active_bytes)
+                self._sync_and_record(is_closed=True)
         self.watchdog.close()
         if not remove and self._lock.is_held():
             self.reserves.keep_if_needed()

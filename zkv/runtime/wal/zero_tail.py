@@ -61,11 +61,6 @@ class ZeroTail:
         fcntl.fcntl(self._fd, fcntl.F_SETFL, os.O_APPEND)
         os.ftruncate(self._fd, records_end)
 
-    def forget(self) -> None:
-        """Leave the zeros in the file of a WAL that has failed."""
-        with self._lock:
-            self.end = 0
-
     def check(self) -> None:
         """Raise OSError if another program has truncated the file, or overwritten the recent records."""
         with self._lock:

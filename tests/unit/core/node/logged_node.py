@@ -34,11 +34,10 @@ class LoggedNode:
         self.segment, self.header = self.segment + 1, self.wal.segment_header()
         self.appends.append((self.segment, 0, self.header))
 
-    def flush(self, fails=False):
+    def flush(self):
         if append := self.wal.take_append():
-            if not fails:
-                self.appends.append((self.segment, 0, append.body))
-            self.wal.on_appended(append, None if fails else (self.segment, 0))
+            self.appends.append((self.segment, 0, append.body))
+            self.wal.on_appended(append, (self.segment, 0))
 
     def finish(self, work):
         for _ in work:
@@ -56,9 +55,9 @@ class LoggedNode:
         expiries = [expires_ms] if expires_ms else None
         return WritesPart(CLIENT, self.version, 0, [0], [shard], [self.version], [key], [value], None, expiries)
 
-    def put(self, key, value, fails=False, **options):
+    def put(self, key, value, **options):
         self.storage.apply(self.next_write(key, value, **options))
-        self.flush(fails)
+        self.flush()
 
     def fill(self):
         """Write to shard 0 with every kind of record, and return its entries."""
@@ -78,12 +77,12 @@ class LoggedNode:
     def entries(self, shard=0):
         return {key: entry for key, entry in self.storage.store.unpacked(shard).items() if entry[1] is not None}
 
-    def set_aside(self, shard=0, changed=1, in_memory=False, fails=False):
+    def set_aside(self, shard=0, changed=1, in_memory=False):
         report = CopyReport(shard, self.storage.store.positions[shard], 2, changed, FIRST_BOOT, 0, False, False)
         self.storage.set_aside(StaleCopy(report, memory=MemoryCopy([])) if in_memory else StaleCopy(report, 0))
         self.wal.repeat_header()
         self.storage.clear_shards({shard})
-        self.flush(fails)
+        self.flush()
 
     def load(self, *shards):
         """Adopt the stale copies of `shards`, and return the generator of the next load."""

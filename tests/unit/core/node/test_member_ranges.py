@@ -14,17 +14,17 @@ RANGE = range_key(0, MEMBERS[1], MEMBERS[3])
 OUTSIDE = {MEMBERS[0], MEMBERS[4]}
 
 
-def node_after_range(*, is_adopted=False, fails=False):
+def node_after_range(*, is_adopted=False):
     node = LoggedNode()
     node.start()
     for key in MEMBERS:
-        node.put(key, "value", fails)
+        node.put(key, "value")
     part = node.next_write(RANGE, None)._replace(client=SYSTEM, batch=wire.DELETE_EVENT, watermark=wire.GARBAGE)
     if is_adopted:
         node.storage.adopt(0, [Row(node.version, RANGE, None, SYSTEM, wire.DELETE_EVENT, 0, None, 0)])
     else:
         node.storage.apply(part)
-    node.flush(fails)
+    node.flush()
     assert node.storage.store.view(0).keys() == OUTSIDE
     return node
 
@@ -54,7 +54,3 @@ def test_compaction_does_not_repeat_a_range_that_was_rolled_back(is_adopted):
     node.finish(map(node.wal.compact, entries_in(old)))
     node.start()
     assert node.entries().keys() == {*OUTSIDE, MEMBERS[1]}
-
-
-def test_failed_wal_does_not_keep_the_keys_of_a_range():
-    assert len(list(node_after_range(fails=True).storage.unlogged.take_all())) == len(OUTSIDE)

@@ -1,4 +1,4 @@
-"""What a node gets back from its WAL after a restart, a repair or the adoption of a stale copy (SAFETY 34, 67, 71)."""
+"""What a node gets back from its WAL after a restart, compaction or the adoption of a stale copy (SAFETY 34, 67)."""
 
 import pytest
 
@@ -28,25 +28,15 @@ def test_restart_keeps_values_versions_and_expiries_of_old_segments(node, upkeep
     assert node.entries() == written
 
 
-@pytest.mark.parametrize("in_place", [False, True])
-def test_repair_logs_every_entry_of_several_portions(node, in_place):
+def test_rewrite_logs_every_entry_of_several_portions(node):
     for number in range(AT_ONCE + 2):
-        node.put(f"key{number}", number, expires_ms=EXPIRES_MS * (number % 2), fails=True)
+        node.put(f"key{number}", number, expires_ms=EXPIRES_MS * (number % 2))
     written = node.entries()
     node.roll()
-    node.finish(node.wal.add_unlogged() if in_place else node.wal.rewrite())
+    node.finish(node.wal.rewrite())
     node.retire_old_segments()
     node.start()
     assert node.entries() == written
-
-
-def test_crash_during_a_repair_in_place_keeps_a_key_whose_last_write_was_not_logged(node):
-    node.put("key", "logged")
-    node.put("key", "not logged", fails=True)
-    node.roll()
-    node.retire_old_segments(compacts=True)
-    node.start(whole=False, is_incomplete=True)
-    assert node.entries() == {"key": (2, "not logged", 0)}
 
 
 def test_result_of_an_operation_that_changed_nothing_survives_two_restarts(node):
@@ -147,13 +137,6 @@ def test_truncated_copy_fails_to_load_and_is_offered_as_incomplete_after_a_resta
     assert node.storage.stale.copies[0].report.is_incomplete
     node.finish(node.load(0))
     assert node.entries() == written
-
-
-def test_failed_append_marks_only_the_copy_that_it_should_have_ended(node):
-    for shard in (0, 1):
-        node.put("key", "value", shard=shard)
-        node.set_aside(shard, fails=shard == 1)
-    assert [copy.report.is_incomplete for copy in node.storage.stale.copies.values()] == [False, True]
 
 
 @pytest.mark.parametrize(("existing", "marks"), [({0, 1}, [False]), ({0}, [True]), ({1}, [True]), ({2}, [])])

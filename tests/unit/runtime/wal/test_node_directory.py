@@ -5,17 +5,19 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+import sys
 from contextlib import closing
+from itertools import count
 
 import pytest
 
 from tests.process.support import eventually
-from tests.support.wal_node import WalNode, command, contents, killed, replayed, stopped, unpack
+from tests.support.wal_node import WalNode, command, contents, killed, recovered, replayed, stopped, unpack
 from zkv.cli.commands.datadir import recover, verify
-from zkv.core.disk_room import LEAVE_FREE
-from zkv.core.node.entries.stored import is_tombstone
 from zkv.errors import UsageError, ZkvError
+from zkv.runtime.parent_process import DiskFailed
 from zkv.runtime.wal import compaction, extent_file, maintenance, node_directory, writer
+from zkv.runtime.wal.maintenance import State
 from zkv.runtime.wal.segments import WalDamaged, read_extent, segment_files
 from zkv.runtime.wal.writer import WalWriter
 
@@ -67,13 +69,9 @@ def test_empty_directory_starts_in_format_3(start) -> None:
     assert (node_directory.inspect(node.path).format, suffixes(node.path)) == (3, {".wal"})
 
 
-def test_format_file_has_the_line_that_the_last_release_reads_also_after_a_rewrite(start) -> None:
+def test_format_file_has_the_line_that_the_last_release_reads(start) -> None:
     node = start()
     file = node.path / "format"
-    assert file.read_text() == "zkv 0.6 node log 3\n"
-    file.unlink()
-    eventually(lambda: node.step() == "failed", "it is noticed")
-    eventually(lambda: not node.step(), "it is rewritten")
     assert file.read_text() == "zkv 0.6 node log 3\n"
 
 
@@ -257,24 +255,27 @@ LOSSES = {
     "newest segment": lambda path: max(path.glob("*.wal")).unlink(),
     "truncated": lambda path: os.truncate(max(path.glob("*.wal")), 0),
     "lock": lambda path: (path / "lock").unlink(),
+    "format": lambda path: (path / "format").unlink(),
 }
+
+
+def exits(node):
+    """Step a node, and return whether its WAL has ended it."""
+    try:
+        node.step()
+    except DiskFailed:
+        return True
+    return False
 
 
 @pytest.mark.parametrize("loss", LOSSES)
 @pytest.mark.usefixtures("no_compaction")
-def test_idle_node_notices_lost_files_and_rewrites_its_wal(start, loss) -> None:
+def test_idle_node_notices_lost_files_and_exits(start, loss) -> None:
     node = start()
     node.write(70)
     with node.wal._files_lock:
         LOSSES[loss](node.path)
-    eventually(lambda: node.step() == "failed", "it is noticed")
-    if loss == "moved":
-        assert node_directory.inspect(node.path.with_name("moved")).is_incomplete
-    node.bench.delete("P", ["key3"])
-    eventually(lambda: node.write(1) or not node.step(), "it is rewritten")
-    found = node_directory.inspect(stopped(node))
-    assert (found.problem, found.is_incomplete, found.is_copy) == ("", False, False)
-    assert replayed(node.path) == node.entries()
+    eventually(lambda: exits(node), "it is noticed")
 
 
 def failing(code):
@@ -284,41 +285,125 @@ def failing(code):
     return fail
 
 
-@pytest.mark.parametrize(
-    ("call", "code"), [("write", errno.EIO), ("write", errno.EROFS), ("write", errno.ENOSPC), ("fdatasync", errno.EIO)]
-)
-def test_io_error_marks_the_wal_until_it_is_rewritten(start, monkeypatch, call, code) -> None:
-    monkeypatch.setattr(maintenance, "RETRY_MAX_MS", 1000.0)
+@pytest.mark.parametrize(("call", "code"), [("write", errno.EIO), ("write", errno.EROFS), ("fdatasync", errno.EIO)])
+def test_idle_node_exits_after_an_error_and_leaves_a_complete_wal(start, monkeypatch, call, code) -> None:
     node = start()
     node.write(30)
     with monkeypatch.context() as patch:
         patch.setattr(os, call, failing(code))
-        eventually(lambda: node.step() == "failed", "it is noticed while idle")
-        node.write(30)
-        assert node_directory.inspect(node.path).is_incomplete
-        assert node.wal.synced_appends <= 30
-    eventually(lambda: not node.step(), "it is rewritten")
+        eventually(lambda: exits(node), "it is noticed while idle")
     assert not node_directory.inspect(stopped(node)).is_incomplete
     assert replayed(node.path) == node.entries()
 
 
-def test_stop_during_a_rewrite_leaves_the_old_entries_marked_incomplete(start) -> None:
+def test_rule_70_node_exits_when_a_sync_finds_no_room_and_starts_with_what_it_had_synced(start, monkeypatch) -> None:
+    node = start(durability="disk")
+    node.write(30)
+    synced = node.entries()
+    logged_appends = node.wal.logged_appends
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fdatasync", failing(errno.EDQUOT))
+        node.bench.put("P", ["late"], ["value"])
+        assert exits(node)
+    assert node.wal.logged_appends == logged_appends
+    found = [{key: entry for key, entry in table.items() if key != "late"} for table in replayed(stopped(node))]
+    assert found == synced
+    assert not node_directory.inspect(node.path).is_incomplete
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+def test_rule_34_start_writes_again_what_a_failed_sync_may_have_left_in_the_page_cache(start, monkeypatch) -> None:
+    """The kernel writes only the pages that have been changed since the error, so a mere sync would not do."""
+    node = start(durability="disk")
+    node.write(3)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fdatasync", failing(errno.EIO))
+        node.bench.put("P", ["late"], ["value"])
+        node.maintenance.append_step()
+    segment = max(stopped(node).glob("*.wal"))
+    content = segment.read_bytes()
+    os.utime(segment, ns=(0, 0))
+    written_and_synced = []
+
+    def sync(fd):
+        if os.fstat(fd).st_mtime_ns:
+            written_and_synced.append(os.readlink(f"/proc/self/fd/{fd}"))
+
+    monkeypatch.setattr(os, "fdatasync", sync)
+    WalWriter(node.path).close()
+    assert str(segment) in written_and_synced
+    assert segment.read_bytes() == content
+
+
+def test_start_on_a_disk_that_still_fails_changes_nothing(start, monkeypatch) -> None:
     node = start()
-    node.write(70)
-    node.wal.fail("an error")
-    eventually(lambda: node.step() == "failed" and node.wal.failure is None, "the rewrite has begun")
-    assert node_directory.inspect(stopped(node)).is_incomplete
+    node.write(30)
+    before = contents(killed(node))
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fdatasync", failing(errno.EIO))
+        with pytest.raises(DiskFailed, match=os.strerror(errno.EIO)):
+            WalWriter(node.path)
+    assert contents(node.path) == before
     assert replayed(node.path) == node.entries()
 
 
-def test_rewrite_does_not_touch_directory_that_replaced_its_own(start) -> None:
+def test_extent_that_finds_no_room_does_not_end_the_node(start, monkeypatch) -> None:
+    node = start()
+    with monkeypatch.context() as patch:
+        patch.setattr(extent_file, "_write_all", failing(errno.ENOSPC))
+        node.write(70)
+        node.wal.check()
+        assert not exits(node)
+        stopped(node)
+    assert replayed(node.path) == node.entries()
+
+
+@pytest.mark.parametrize("has_little_data", [False, True])
+@pytest.mark.parametrize("damage", ["record", "header", "segment"])
+@pytest.mark.usefixtures("no_compaction")
+def test_rule_35_mark_stays_until_the_segments_with_gaps_are_compacted(start, damage, has_little_data) -> None:
+    first = start()
+    first.write(100, keys=2 if has_little_data else 1000)
+    second = sorted(stopped(first).glob("*.wal"))[1]
+    if damage == "segment":
+        second.unlink()
+    else:
+        overwrite(second, 1500 if damage == "record" else 60, b"damage")
+    assert node_directory.recover(first.path)
+    with closing(WalWriter(first.path)) as wal:
+        core = recovered(wal)
+        entries = [dict(table) for table in core.state.storage.store.tables]
+        core.wal.recovered.shards.clear()  # as an adoption does
+        upkeep = maintenance.Maintenance(wal, core.wal)
+        times_ms = count(0.0, 1000.0)
+        eventually(lambda: upkeep.step(next(times_ms)) or not wal.is_incomplete, "the mark is removed")
+    found = node_directory.inspect(first.path)
+    assert (found.problem, found.is_incomplete) == ("", False)
+    assert replayed(first.path) == entries
+    assert any(entries)
+
+
+def test_mark_stays_while_the_node_has_shards_from_the_incomplete_wal(start) -> None:
+    first = start()
+    first.write(100)
+    (stopped(first) / "incomplete").touch()
+    with closing(WalWriter(first.path)) as wal:
+        core = recovered(wal)
+        upkeep = maintenance.Maintenance(wal, core.wal)
+        times_ms = count(0.0, 1000.0)
+        eventually(lambda: upkeep.step(next(times_ms)) or not wal.has_gaps, "the old segments are compacted")
+        upkeep.step(next(times_ms))
+    assert node_directory.inspect(first.path).is_incomplete
+    assert replayed(first.path) == first.entries()
+
+
+def test_node_does_not_touch_directory_that_replaced_its_own(start) -> None:
     node, other = start(), stopped(start("other"))
     content = {file.name: file.read_bytes() for file in other.iterdir()}
     with node.wal._files_lock:
         shutil.rmtree(node.path)
         other.rename(node.path)
-    eventually(lambda: node.step() == "failed", "it is noticed")
-    assert {node.step() for _ in range(5)} == {"failed"}
+    eventually(lambda: exits(node), "it is noticed")
     assert {file.name: file.read_bytes() for file in stopped(node).iterdir()} == content
 
 
@@ -339,7 +424,7 @@ def without_room(node, patch):
     )
 
 
-def test_append_without_room_waits_and_needs_no_rewrite(start, monkeypatch) -> None:
+def test_append_without_room_waits_for_it(start, monkeypatch) -> None:
     node = start()
     node.write(5)
     with monkeypatch.context() as patch:
@@ -351,30 +436,27 @@ def test_append_without_room_waits_and_needs_no_rewrite(start, monkeypatch) -> N
     assert replayed(stopped(node)) == node.entries()
 
 
-def test_failed_wal_on_a_short_disk_is_repaired_without_a_second_copy(start, monkeypatch) -> None:
+def test_paused_wal_borrows_the_reserve_for_compaction_until_the_disk_has_room(start, monkeypatch) -> None:
     node = start()
-    node.write(200)
-    monkeypatch.setattr(node.wal, "free_bytes", lambda: LEAVE_FREE.writes_bytes)
-    node.bench.put("P", ["key1", "key9999"], ["changed", "added"])
-    node.bench.delete("P", ["key2"])
-    node.wal.fail("the disk is full")
-    sizes = [node.wal.segments.size()]
-    eventually(lambda: sizes.append(node.wal.segments.size()) or not node.step(), "it is repaired")
-    assert max(sizes) < sizes[0] + 2 * writer.SEGMENT_BYTES
-    assert not node_directory.inspect(stopped(node)).is_incomplete
-    expected = [{key: entry for key, entry in table.items() if not is_tombstone(entry)} for table in node.entries()]
-    assert (replayed(node.path), sum(map(len, expected))) == (expected, 200)
+    states = [node.maintenance.state]
 
+    def step():
+        node.step()
+        if node.maintenance.state != states[-1]:
+            states.append(node.maintenance.state)
+        return states[-1]
 
-@pytest.mark.usefixtures("no_compaction")
-def test_lost_segment_on_a_short_disk_is_replaced_from_memory(start, monkeypatch) -> None:
-    node = start()
-    node.write(70)
-    monkeypatch.setattr(node.wal, "free_bytes", lambda: LEAVE_FREE.writes_bytes)
-    LOSSES["oldest segment"](node.path)
-    eventually(lambda: node.step() == "failed", "it is noticed")
-    eventually(lambda: not node.step(), "it is rewritten")
-    assert replayed(stopped(node)) == node.entries()
+    with monkeypatch.context() as full:
+        full.setattr(node.wal, "free_bytes", lambda: 0)
+        with monkeypatch.context() as patch:
+            without_room(node, patch)
+            node.bench.put("P", ["key"], ["value"])
+            eventually(lambda: step() == State.PAUSED_BORROWING, "it has waited")
+        eventually(lambda: step() == State.BORROWING, "it has resumed")
+        assert node.maintenance.queue.uses_both_reserves
+    eventually(lambda: step() == State.LOGGING, "the disk has room")
+    assert states == [State.LOGGING, State.PAUSED, State.PAUSED_BORROWING, State.BORROWING, State.LOGGING]
+    assert not node.maintenance.queue.uses_both_reserves
 
 
 def test_begin_on_a_full_disk_names_the_cause(tmp_path, monkeypatch) -> None:

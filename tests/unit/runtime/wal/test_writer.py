@@ -25,6 +25,7 @@ from zkv.runtime.wal.compaction import Compactor
 from zkv.runtime.wal.maintenance import Maintenance
 from zkv.runtime.wal.segments import WalDamaged, WalReader
 from zkv.runtime.wal.space import NoRoom
+from zkv.runtime.wal.sync_thread import SyncThread
 from zkv.runtime.wal.writer import WalWriter
 
 
@@ -334,7 +335,7 @@ def test_compaction_catches_up_although_every_step_writes(tmp_path: Path, monkey
 
 def test_compaction_of_little_data_reads_no_segment_and_survives_a_crash_at_each_step(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(writer, "SEGMENT_BYTES", 8000)
-    monkeypatch.setattr(WalWriter, "_sync_in_background", lambda _: None)
+    monkeypatch.setattr(SyncThread, "_run", lambda _: None)
     monkeypatch.setattr(WalWriter, "read", lambda *_: pytest.fail("a segment was read"))
     bench = Bench(s="P", t="P")
     node = bench.node("P")

@@ -13,6 +13,7 @@ import pytest
 from zkv.runtime.wal import directory, writer
 from zkv.runtime.wal.segments import INCOMPLETE, ZERO_TAIL_BYTES, WalDamaged, WalReader, read_segments
 from zkv.runtime.wal.space import NoRoom
+from zkv.runtime.wal.sync_thread import SyncThread
 from zkv.runtime.wal.writer import WalWriter
 from zkv.runtime.wal.zero_tail import SMALL_BYTES
 
@@ -22,7 +23,7 @@ ENDS_WITH_ZEROS = b"expiry" + bytes(6)
 @pytest.fixture
 def wal(tmp_path, monkeypatch):
     """A WAL without background syncs, so that only `check` records its extent."""
-    monkeypatch.setattr(WalWriter, "_sync_in_background", lambda _: None)
+    monkeypatch.setattr(SyncThread, "_run", lambda _: None)
     wal = WalWriter(tmp_path / "node", durability="disk")
     wal.begin(b"header")
     yield wal

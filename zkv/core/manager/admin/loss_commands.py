@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from zkv.core.disk_room import NOT_DURABLE, WAITING
+from zkv.core.disk_room import FULL
 from zkv.core.manager.admin.refusal import CommandRefused
 from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.event_log import EventLog, join_names
@@ -137,7 +137,7 @@ def _unlogged_since_ms(log: EventLog) -> dict[str, int]:
     """Return the Unix time at which each WAL that has not recovered stopped being written, by hexadecimal boot id."""
     since_ms: dict[str, int] = {}
     for event in log.of_kinds(("disk",)):
-        if event.data["trouble"] in NOT_DURABLE | WAITING:
+        if event.data["trouble"] not in ("", FULL):
             since_ms.setdefault(event.data["boot"], event.time_ms)
         else:
             since_ms.pop(event.data["boot"], None)

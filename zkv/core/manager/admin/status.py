@@ -6,11 +6,11 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from zkv.core.disk_room import NOT_DURABLE
 from zkv.core.manager.admin.capacity import memory_status
 from zkv.core.manager.admin.failure_impact import failure_impact
 from zkv.core.manager.admin.health import HealthReport, reported_health
 from zkv.core.manager.effects import Departure
+from zkv.core.manager.membership.disk_reports import FAILED
 from zkv.core.protocol.messages import DURABILITIES, Load, SettingsReport
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, STATE_NAMES, UP, Member, ShardMap
@@ -56,7 +56,7 @@ def status(
         held = load.get(member.boot, Load())
         applied = reports.settings.get(member.boot, _NOT_REPORTED)
         disk_trouble = reports.disk_troubles.get(member.boot, "")
-        durability = 0 if disk_trouble in NOT_DURABLE else min(held.durability, len(DURABILITIES) - 1)
+        durability = 0 if disk_trouble == FAILED else min(held.durability, len(DURABILITIES) - 1)
         nodes.append(
             {
                 "name": member.name,

@@ -1,8 +1,8 @@
 """Track the disk problems that nodes report, and decide how the cluster works around them (SAFETY 70).
 
 A primary acknowledges only what its own WAL holds, so the replica with the best disk should be the primary. A node
-whose WAL is paused holds up all its shards. The manager *excuses* it from logging if nodes with room log every shard.
-A hung WAL counts as a paused one here.
+whose WAL is paused or hung holds up all its shards. The manager *suspends* it if each of them has a replica with a
+healthy disk: the node leaves its shards, and gets none until its disk is healthy too.
 """
 
 from __future__ import annotations
@@ -12,17 +12,19 @@ from collections.abc import Set as AbstractSet
 from math import inf
 from typing import Final, NamedTuple
 
-from zkv.core.disk_room import FAILED, FULL, HUNG, NOT_DURABLE, PAUSED, REWRITING, WAITING
+from zkv.core.disk_room import FULL, HUNG, PAUSED, WAITING
 from zkv.core.manager.event_log import EventLog
 from zkv.core.manager.membership.roster import Roster
 from zkv.core.shardmap import UP, Member, ShardMap
 
+FAILED: Final = "failed"
+"""A node of zkv 0.8 continues without its WAL after an error. It then reports this state, or `_REWRITING`."""
+_REWRITING: Final = "rewriting"
 TROUBLES: Final = {
     FULL: "its disk is nearly full, so it refuses writes; free some disk space",
     PAUSED: "its disk has no space left, so its shards accept no writes or deletes; free some disk space",
     HUNG: "its disk does not answer, so writes to its shards wait; check the disk",
     FAILED: "it cannot write its WAL, so its data is in memory only; see its log file for the cause",
-    REWRITING: "it is rewriting its WAL from memory; its data is not durable until that is done",
 }
 """The states that a node reports, with their explanations."""
 SETTLE_MS: Final = 1500.0
@@ -40,16 +42,12 @@ class DiskRanks(NamedTuple):
     """A replica with a lower rank is the better primary. Members with healthy disks have rank 0, and are left out."""
     paused: AbstractSet[int]
     """The members that cannot take part in a new epoch now."""
-    last_logged: Mapping[int, int] = {}
-    """For each member whose WAL is paused, or was so at its death, the version of a map that it had logged before."""
+    healthy: AbstractSet[int] = frozenset()
+    """The members that are fresh and have a disk without a problem. Empty unless some disk has one."""
 
     def any_logs(self, boots: Iterable[int]) -> bool:
         """Return False if some disk has a problem, and none of these members has a working WAL."""
         return any(self.ranks.get(boot) != _CANNOT_LOG for boot in boots)
-
-    def without_wal(self) -> set[int]:
-        """Return the members that have no working WAL, if some disk has a problem."""
-        return {boot for boot, rank in self.ranks.items() if rank == _CANNOT_LOG}
 
 
 HEALTHY: Final = DiskRanks({}, frozenset())
@@ -66,16 +64,14 @@ class DiskReports:
     def __init__(self, log: EventLog) -> None:
         self._log = log
         self._troubles: dict[int, str] = {}
-        self._logged: dict[int, int] = {}
-        """The map that each member had certainly logged at its last report without a paused WAL."""
-        self._short: set[int] = set()
-        """The members that had a problem when the reports last settled."""
+        self._settled: dict[int, str] = {}
+        """The problems at the time when the reports last settled."""
         self._settles_ms = inf
 
-    def record(self, member: Member, trouble: str, logged_version: int) -> None:
+    def record(self, member: Member, trouble: str) -> None:
         """Record a report, and log an event if it differs from the previous one. An empty string means no problem."""
-        if trouble not in WAITING:
-            self._logged[member.boot] = logged_version
+        if trouble == _REWRITING:
+            trouble = FAILED
         if trouble == self._troubles.get(member.boot, ""):
             return
         if trouble:
@@ -83,6 +79,9 @@ class DiskReports:
         else:
             del self._troubles[member.boot]
         text = describe(member.name, trouble) if trouble else f"{member.name}: its disk is working again"
+        self._log_event(member, text, trouble)
+
+    def _log_event(self, member: Member, text: str, trouble: str) -> None:
         self._log.add("disk", text, node=member.name, boot=f"{member.boot:016x}", trouble=trouble)
 
     def troubles(self, members: Mapping[int, Member]) -> dict[int, str]:
@@ -91,33 +90,39 @@ class DiskReports:
         return {boot: trouble for boot, trouble in self._troubles.items() if members[boot].state == UP}
 
     def review(self, map: ShardMap, roster: Roster, fresh: AbstractSet[int]) -> DiskRanks:
-        """Excuse the paused members that no shard depends on, and return the ranks. Call this once per tick."""
+        """Suspend the members that cannot log if no shard needs them, and return the ranks. Call it in each tick."""
         members = roster.members
         troubles = self.troubles(roster.members)
-        if troubles.keys() == self._short or roster.awake_ms >= self._settles_ms:
-            self._short = set(troubles)
+        if troubles.keys() == self._settled.keys() or roster.awake_ms >= self._settles_ms:
+            self._settled = troubles
             self._settles_ms = inf
         else:
             self._settles_ms = min(self._settles_ms, roster.awake_ms + SETTLE_MS)
-        if len(self._logged) > len(members):
-            self._logged = {boot: version for boot, version in self._logged.items() if boot in members}
-        logged = {boot: self._logged.get(boot, 0) for boot, trouble in self._troubles.items() if trouble in WAITING}
-        if not (troubles or self._short):
-            return HEALTHY._replace(last_logged=logged)
+        for boot in sorted(roster.suspended - self._troubles.keys()):
+            roster.end_suspension(boot)
+        if not (troubles or self._settled):
+            return HEALTHY
         paused = {boot for boot, trouble in troubles.items() if trouble in WAITING}
-        logging = {boot for boot, member in members.items() if member.disk and troubles.get(boot) not in NOT_DURABLE}
+        failed = {boot for boot, trouble in troubles.items() if trouble == FAILED}
+        logging = {boot for boot, member in members.items() if member.disk} - failed
         # A replica on a full disk may be the next to pause, and could then not even take over the reads.
-        settled = paused & logging & self._short
-        if settled and may_excuse(map, (logging & fresh) - troubles.keys()):
-            for boot in sorted(settled):
-                roster.set_disk(boot, False)
-        ranks = dict.fromkeys(self._short, _IS_FULL) | dict.fromkeys(members.keys() - logging, _CANNOT_LOG)
-        return DiskRanks(ranks, paused, logged)
+        healthy = (logging & fresh) - troubles.keys()
+        for boot in sorted(((paused | failed) & self._settled.keys()) - roster.suspended):
+            if may_suspend(map, boot, healthy):
+                roster.suspended.add(boot)
+                member = members[boot]
+                self._log_event(member, f"{member.name} leaves its shards until its disk works again", troubles[boot])
+        # A hang counts only while it lasts. Idle nodes on the same disk have not noticed it, and are no better.
+        worse = [boot for boot, trouble in self._settled.items() if trouble != HUNG or boot in paused]
+        ranks = dict.fromkeys(worse, _IS_FULL) | dict.fromkeys(members.keys() - logging, _CANNOT_LOG)
+        return DiskRanks(ranks, paused, healthy)
 
 
-def may_excuse(map: ShardMap, logging: AbstractSet[int]) -> bool:
-    """Return whether every shard has a replica among `logging`.
+def may_suspend(map: ShardMap, boot: int, healthy: AbstractSet[int]) -> bool:
+    """Return whether each shard of a member has a replica among `healthy`.
 
-    All shards count, because a paused node may have the last whole copy of one of which it is no replica.
+    A disk that hangs shows only on the nodes that write. If they share it with idle ones, the written shard has no
+    healthy replica, and the other shards do not move either.
     """
-    return all(not logging.isdisjoint(shard.replicas) for shard in map.shards)
+    own = (shard for shard in map.shards if boot in shard.replicas or boot in shard.learners)
+    return all(not healthy.isdisjoint(shard.replicas) for shard in own)

@@ -124,6 +124,8 @@ class Roster:
         """
         self.stopping: Collection[int] = ()
         """Members that are stopping, or are awaited after a planned stop. They stay members, and receive no shards."""
+        self.suspended: set[int] = set()
+        """Members that leave their shards and receive none, because they cannot log (SAFETY 70). This is not stored."""
         self.refused_ms: dict[int, float] = {}
         """By boot id, when `admission` last refused a node because of a member."""
         self.absences = Absences(self.members, log)
@@ -148,8 +150,6 @@ class Roster:
         self._unseen_drains: dict[int, _UnseenDrain] = {}
         self._retired: dict[int, None] = {}
         """Boot ids that must not join again because they were proven dead or drained, oldest first."""
-        self._last_death_ms = float("-inf")
-        """When a member was last proven dead, on the awake clock."""
         self._since_ms: dict[int, float] = {}
         """By member, when its state last changed on the awake clock."""
         self._returned_ms: dict[int, float] = {}
@@ -252,10 +252,6 @@ class Roster:
         """Return whether a frame from `boot` has arrived after a time on the awake clock."""
         return self._detector.was_heard_after(boot, awake_ms)
 
-    def unheard_since_last_death(self, boots: Iterable[int]) -> set[int]:
-        """Return those of `boots` that may have stopped together with the member that was last proven dead."""
-        return {boot for boot in boots if not self.was_heard_after(boot, self._last_death_ms)}
-
     def is_retired(self, boot: int) -> bool:
         """Return whether `boot` was proven dead or drained."""
         if boot in self._retired:
@@ -281,15 +277,18 @@ class Roster:
 
     def declare_disk(self, boot: int, disk: bool, sent_ms: float) -> None:
         """Apply what a member's JOIN says about its WAL, unless a later JOIN has overtaken it (SAFETY 70)."""
-        if sent_ms >= self._declared_ms.get(boot, sent_ms):
-            self._declared_ms[boot] = sent_ms
-            self.set_disk(boot, disk)
-
-    def set_disk(self, boot: int, disk: bool) -> None:
-        """Record whether a member has a working WAL."""
+        if sent_ms < self._declared_ms.get(boot, sent_ms):
+            return
+        self._declared_ms[boot] = sent_ms
         if self.members[boot].disk != disk:
             self.members[boot] = self.members[boot]._replace(disk=disk)
             self.dirty = True
+
+    def end_suspension(self, boot: int) -> None:
+        """Let a suspended member receive shards again, after a probation."""
+        self.suspended.remove(boot)
+        if boot in self.members:
+            self._begin_probation(boot)
 
     def set_host(self, boot: int, host: str) -> None:
         """Record the host of a member."""
@@ -317,9 +316,12 @@ class Roster:
         boot = member.boot
         self._set(member._replace(state=UP))
         self._returned_ms[boot] = self.awake_ms
+        self._begin_probation(boot)
+        self._log_event("back", member, how)
+
+    def _begin_probation(self, boot: int) -> None:
         self._probations.record_failure(boot, self.awake_ms)
         self._probation_ms[boot] = self.awake_ms + self._probations.penalty_ms(boot)
-        self._log_event("back", member, how)
 
     def is_silent(self, boot: int) -> bool:
         """Return whether `boot`, which must not be proven dead, has been silent for `dead_ms`."""
@@ -368,7 +370,6 @@ class Roster:
                 del self._retired[next(iter(self._retired))]
         if member is None or member.state == DEAD:
             return
-        self._last_death_ms = self.awake_ms
         self._stop_watching(boot)
         self._log_departure("death", member, f"is dead: {evidence}", evidence)
         if self.formed:
@@ -599,7 +600,7 @@ class Roster:
         newest = {member.name: member for member in self.members.values() if member.state == UP}
         eligible = []
         for member in newest.values():
-            if member.draining or member.boot in self.stopping:
+            if member.draining or member.boot in self.stopping or member.boot in self.suspended:
                 continue
             if on_probation or member.boot not in self._probation_ms:
                 eligible.append(member)

@@ -21,7 +21,6 @@ from typing import Final, NamedTuple
 
 from zkv.core.epochs import epoch_after_backup, first_epoch
 from zkv.core.manager.membership.departures import Departures
-from zkv.core.manager.membership.disk_reports import DiskRanks
 from zkv.core.manager.shards.reconfigure import next_entry
 from zkv.core.manager.shards.stale_offers import Offer, StaleOffers
 from zkv.core.manager.shards.starting_shards import expected_after_restart
@@ -257,12 +256,11 @@ class DiskRejoin:
         return changes
 
     def detect_rollbacks(
-        self, map: ShardMap, lost: Sequence[int], members: Mapping[int, Member], active: Sequence[int], disks: DiskRanks
+        self, map: ShardMap, lost: Sequence[int], members: Mapping[int, Member], active: Sequence[int]
     ) -> None:
         """Treat a disk as restored if it lacks an entry that has been active, which every replica had then logged.
 
-        A node cannot tell that a snapshot has been rolled back in place. A replica whose WAL was paused has activated
-        entries without logging them, so its disk needs only the maps from before the pause.
+        A node cannot tell that a snapshot has been rolled back in place.
         """
         named = {boot for number in lost for boot in map.shards[number].replicas}
         known = {boot: version for boot, version in self._rolled_back.items() if boot in named}
@@ -274,8 +272,7 @@ class DiskRejoin:
             for _, claim in self._claims_of(number, members):
                 if 0 < claim.disk_version < shard.changed and not claim.is_incomplete:
                     logged = (boot for boot in claim.formers.intersection(shard.replicas) if members[boot].disk)
-                    behind = (boot for boot in logged if claim.disk_version < disks.last_logged.get(boot, map.version))
-                    known.update(dict.fromkeys(behind, claim.disk_version))
+                    known.update(dict.fromkeys(logged, claim.disk_version))
         if not known:
             return
         for boot, claim in self._claims.items():

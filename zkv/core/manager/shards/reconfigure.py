@@ -12,9 +12,7 @@ The rules are (SAFETY 1, 22, 31, 32):
 - If all replicas are gone, the entry stays unchanged and so records which nodes have the data. The replicas that return
   first continue the shard.
 - A shard is not left to suspected nodes while there may be a better choice. A replica that is merely *silent* is
-  removed only if one with fresh heartbeats remains. A replica that is *proven dead* is removed if any replica remains,
-  but the last ones with a working WAL stay until another replica has been heard since their death. All of them may
-  have stopped together, and only those can return with the data (SAFETY 70).
+  removed only if one with fresh heartbeats remains. A replica that is *proven dead* is removed if any replica remains.
 - Failed learners are removed, because a learner that was reported as backfilled blocks commits. The others remain
   learners.
 """
@@ -71,8 +69,6 @@ def reconfigure(
     backfilled: Mapping[int, AbstractSet[int]] | None = None,
     last_choice: AbstractSet[int] = frozenset(),
     exhausted: AbstractSet[int] = frozenset(),
-    without_wal: AbstractSet[int] = frozenset(),
-    unheard: AbstractSet[int] = frozenset(),
 ) -> Reconfiguration:
     """Return the entries of `old` that must change in map `version`, given the current states of the members.
 
@@ -83,8 +79,6 @@ def reconfigure(
     - `last_choice`: members that become primary only if no other can.
     - `exhausted`: primaries that need new epochs for all their shards because their version counters are nearly used
       up.
-    - `without_wal`: members that cannot log, in a cluster in which some disk has a problem.
-    - `unheard`: those of `without_wal` that have not been heard since the last death of a member.
     """
     backfilled = backfilled or {}
     kept: dict[tuple[int, ...], Survivors] = {}
@@ -94,11 +88,11 @@ def reconfigure(
     postponed = False
     for number, shard in enumerate(old.shards):
         if shard.learners:
-            left = survivors(shard, members, fresh, drops, backfilled.get(number, frozenset()), without_wal, unheard)
+            left = survivors(shard, members, fresh, drops, backfilled.get(number, frozenset()))
         elif shard.replicas in kept:  # shards with the same replicas and no learners have the same survivors
             left = kept[shard.replicas]
         else:
-            left = survivors(shard, members, fresh, drops, frozenset(), without_wal, unheard)
+            left = survivors(shard, members, fresh, drops, frozenset())
             kept[shard.replicas] = left
         if left.postponed:
             postponed = True
@@ -122,8 +116,6 @@ def survivors(
     fresh: AbstractSet[int],
     drops: AbstractSet[tuple[int, int]],
     backfilled: AbstractSet[int],
-    without_wal: AbstractSet[int],
-    unheard: AbstractSet[int],
 ) -> Survivors:
     """Return the replicas and learners that remain in `shard`."""
     replicas = shard.replicas
@@ -134,9 +126,6 @@ def survivors(
     keep = stay + ready
     if not keep:
         return unchanged
-    loses_last_wal = set(keep) <= without_wal and not set(replicas) <= without_wal
-    if loses_last_wal and fresh.isdisjoint(set(keep) - unheard):
-        return unchanged._replace(postponed=True)  # a death can be proven before the others' heartbeats are missed
     if any(members[boot].state == DOWN for boot in replicas) and fresh.isdisjoint(keep):
         return unchanged._replace(postponed=True)
     if keep[0] == replicas[0]:

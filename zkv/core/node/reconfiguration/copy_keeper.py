@@ -20,7 +20,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 from typing import Final
 
-from zkv.core.disk_room import NOT_DURABLE
 from zkv.core.node.cluster.manager_link import ManagerLink
 from zkv.core.node.state import NodeState
 from zkv.core.node.storage.stale_copies import MemoryCopy, StaleCopy
@@ -137,8 +136,7 @@ class CopyKeeper:
         if not reports:
             return
         state = self.state
-        has_gaps = state.wal.disk.trouble in NOT_DURABLE
-        in_memory = not state.wal.exists or (has_gaps and not self._store.spilled_bytes)
+        in_memory = not state.wal.exists
         sessions = session_rows(state) if in_memory else ()
         for report in reports:
             if report.shard in self.wal.recovered.shards:
@@ -146,8 +144,7 @@ class CopyKeeper:
             elif in_memory:
                 copy = StaleCopy(report._replace(since_ms=state.cluster_ms), memory=MemoryCopy(sessions))
             else:
-                marked = report._replace(since_ms=state.cluster_ms, is_incomplete=has_gaps)
-                copy = StaleCopy(marked, self.wal.first_segment)
+                copy = StaleCopy(report._replace(since_ms=state.cluster_ms), self.wal.first_segment)
             self._storage.set_aside(copy)
         state.counters["copies set aside"] += len(reports)
 

@@ -101,7 +101,7 @@ class Backup:
     def on_batch(self, route: Address, header: wire.Header, frame: bytes) -> None:
         """Handle a batch from a primary's stream."""
         state = self.state
-        # This node's WAL lacks records but would pass for complete, so the node must not acknowledge anything.
+        # This node's WAL has no room, so further records would only pile up in memory.
         if state.wal.disk.holds_commits:
             return  # the primary resends the batch (SAFETY 34)
         if len(frame) < wire.HEADER.size + wire.STREAM.size:

@@ -43,7 +43,6 @@ What a write leaves behind:
 - `watch_pins`: the events of open watches that the history has dropped.
 - `wal_records`: the record types of the WAL, and their encoding.
 - `wal_buffer`: the records of the current step, and how many appends have been synced.
-- `unlogged`: the keys whose entries a failed WAL lacks.
 - `debts`: makes writers wait for cleanup that has fallen behind.
 - `kept_entries`: the entries that a returning node still has, and that a backfill can therefore skip.
 """

@@ -223,12 +223,6 @@ class Overflow:
         spillable.update(pinned)
         self.is_behind = not left
 
-    def forget_locations(self) -> None:
-        """Make all values in memory unspillable, because the segments that hold them may be lost."""
-        self.store.chores.free(self._spillable, self._spillable.popitem)
-        self._spillable = OrderedDict()
-        self.spillable_bytes = 0
-
     def record_access(self, names: Iterable[Name]) -> None:
         """Record that clients have accessed these keys."""
         spillable = self._spillable

@@ -2,7 +2,7 @@
 
 Such a *stale copy* is not in the store, so it cannot be served, and a backfill does not change it. With a WAL, the
 copy is the range of segments that a restart would have replayed at the moment at which it was set aside. It takes no
-memory, and the runtime does not delete those segments. Without a working WAL, the copy is the table's former entries.
+memory, and the runtime does not delete those segments. Without a WAL, the copy is the table's former entries.
 
 Invariant: while a node has a stale copy of a shard, its store has no complete copy of that shard. The record that ends
 a backfill therefore also ends the stale copy, and no crash can separate the two.
@@ -91,12 +91,6 @@ class StaleCopies:
             if copy.last is None:
                 copy.last = segment
         self.has_open_ends = bool(self.open_ends())
-
-    def on_dropped(self) -> None:
-        """Record that an append has failed. The copies whose end it should have marked may lack entries."""
-        for copy in self.copies.values() if self.has_open_ends else ():
-            if copy.first is not None and copy.last is None:
-                copy.report = copy.report._replace(is_incomplete=True)
 
     def held_segments(self) -> frozenset[range]:
         """Return the segments that must not be deleted."""

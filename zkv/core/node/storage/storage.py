@@ -32,7 +32,6 @@ from zkv.core.node.storage.store import Store
 from zkv.core.node.storage.suffixes import Chains
 from zkv.core.node.storage.tails import ADOPTED, Tails, parts_of
 from zkv.core.node.storage.tombstones import PRESSURE_MS, PRESSURE_THRESHOLD, Tombstones
-from zkv.core.node.storage.unlogged import UnloggedKeys
 from zkv.core.node.storage.wal_buffer import WalBuffer
 from zkv.core.node.storage.wal_records import Entries, EntriesRemoved, Positions, ShardsCleared, ShardsKept
 from zkv.core.node.storage.watch_history import History
@@ -87,7 +86,6 @@ class Storage:
         self.history = History(settings.history_bytes)
         self.overflow = Overflow(self.store)
         self.chains = Chains(self.store)
-        self.unlogged = UnloggedKeys(self.store)
         self.own_limit_bytes = limit_bytes
         """The memory limit with which this node was started, or None if it uses the cluster's."""
         self.has_seen_eviction = False
@@ -216,7 +214,6 @@ class Storage:
         for shard, key in zip(shards, keys, strict=True):
             members = self.store.erase_range(shard, *bounds_of(key))
             self.overflow.forget_cleared(shard, members)
-            self.unlogged.forget(shard, members)
         return True
 
     def apply_appends(self, part: WritesPart, short: SuffixesPart) -> None:

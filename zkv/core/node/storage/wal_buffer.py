@@ -7,26 +7,26 @@ from math import inf
 from operator import is_
 from typing import NamedTuple
 
+from zkv.core.disk_room import HUNG, PAUSED
+from zkv.core.node.environment.events import DiskReport
 from zkv.core.node.storage.wal_records import WalRecord, pack_records
 
 
 class DiskStatus(NamedTuple):
-    """What the condition of the WAL means for writes. `DiskHealth` derives it from the runtime's reports."""
+    """What the condition of the WAL means for writes."""
 
     trouble: str = ""
     """Empty if the WAL is healthy, otherwise one of the states in `zkv.core.disk_room`."""
     is_full: bool = False
     """Whether writes are refused as they are at the memory limit."""
     refuses_writes: bool = False
-    """Whether writes must not be acknowledged, because this node cannot log them (SAFETY 70)."""
+    """Whether deletes are refused too, because this node cannot log them (SAFETY 70)."""
     holds_commits: bool = False
-    """Whether nothing may commit here, because the WAL lacks records and would still pass for complete (SAFETY 34)."""
+    """Whether the node takes no batches and activates no shard, so that no further records wait for room."""
     is_short: bool = False
     """As in `DiskReport`."""
     delays_writes: bool = False
     """Whether new writes must wait, because the disk hangs or compaction is making room."""
-    is_exempt: bool = False
-    """Whether nothing waits for the WAL, because it lacks records and the map says so (SAFETY 34)."""
 
 
 class WalBuffer:
@@ -90,10 +90,7 @@ class WalBuffer:
 
     def may_promise(self, append: int) -> bool:
         """Return whether the node may commit or acknowledge what the appends up to this one contain (SAFETY 34)."""
-        disk = self.disk
-        if disk.holds_commits:
-            return False
-        return append <= self.logged_appends or disk.is_exempt
+        return append <= self.logged_appends
 
     def request_sync(self) -> int:
         """Have the next append synced without delay, and return its number."""
@@ -106,9 +103,20 @@ class WalBuffer:
         self._wants_sync = False
         return wanted
 
-    def record_synced(self, appends: int) -> None:
-        """Record that this many appends are on disk."""
-        self._synced = appends
+    def on_report(self, report: DiskReport, now_ms: float) -> bool:
+        """Follow the runtime's report on the WAL. Return whether `disk` has changed."""
+        self._synced = report.synced_appends
+        self.backfill_bytes = report.backfill_bytes
+        is_paused = report.trouble == PAUSED
+        if is_paused and not self.disk.refuses_writes:
+            self.refuses_since_ms = now_ms
+        is_full = report.is_full or is_paused
+        delays_writes = report.awaits_compaction or report.trouble == HUNG
+        status = report.trouble, is_full, is_paused, is_paused, report.is_short, delays_writes
+        if status == self.disk:
+            return False
+        self.disk = DiskStatus(*status)
+        return True
 
     def is_synced(self, append: int) -> bool:
         """Return whether the append with this number is on disk. Without a WAL there is nothing to wait for."""

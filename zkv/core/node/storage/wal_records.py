@@ -245,13 +245,6 @@ def entry_rows(record: WalRecord) -> Iterable[EntryRow]:
     return ()
 
 
-def written_rows(record: WalRecord) -> Iterable[EntryRow]:
-    """Return all entries that a record writes. Unlike in `entry_rows`, a value may be only a suffix."""
-    if isinstance(record, SuffixesPart):
-        return zip(record.shards, record.keys, record.versions, record.values, strict=True)
-    return entry_rows(record)
-
-
 def entries_in(bodies: Sequence[bytes]) -> Iterator[list[EntryRow]]:
     """Yield the entries of several appends, in portions of about a millisecond of work.
 

@@ -6,6 +6,5 @@ The records themselves are defined in `storage.wal_records`, and collected in `s
 - `recovery`: replay at startup, and the shards that it has recovered.
 - `replayed_tombstones`: which tombstones replay keeps.
 - `copy_loader`: brings an adopted stale copy back into the store.
-- `rewrite`: segment headers, compaction, and the full rewrite after a disk failure.
-- `disk_health`: what a node may do while its WAL cannot be written.
+- `rewrite`: segment headers, and the records of compaction.
 """

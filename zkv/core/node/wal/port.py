@@ -1,12 +1,12 @@
 """The interface between a node and the runtime that keeps its WAL.
 
 The node does no I/O. It hands out packed records and read requests here, and is told where the records were written.
-The runtime must write each result of `take_append` to the WAL, in order, and report the outcome to `on_appended`. It
+The runtime must write each result of `take_append` to the WAL, in order, and report its location to `on_appended`. It
 may step the node meanwhile, and sends the frames of each step at once. The node holds back whatever depends on an
 append until the event `Logged` covers it (SAFETY 34).
 
-Between steps, compaction and rewrites produce further records, which are appended in the same way. No method here
-sends a frame or executes an operation.
+Between steps, compaction produces further records, which are appended in the same way. No method here sends a frame
+or executes an operation.
 """
 
 from __future__ import annotations
@@ -33,10 +33,9 @@ from zkv.core.node.storage.wal_records import (
     unpack_records,
 )
 from zkv.core.node.wal.copy_loader import ReadSegments, load_from_memory, load_from_wal
-from zkv.core.node.wal.disk_health import DiskHealth
 from zkv.core.node.wal.recovery import DiskAge, ReadValue, RecoveredShards, WalAppend, read_appends, replay
 from zkv.core.node.wal.replayed_tombstones import DROP_AFTER_BYTES, drop_replayed_tombstones
-from zkv.core.node.wal.rewrite import add_unlogged, compact, header_records, rewrite
+from zkv.core.node.wal.rewrite import compact, header_records, rewrite
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Load
 from zkv.core.protocol.wire import Malformed
@@ -67,7 +66,6 @@ class WalPort:
         self._manager_link = manager_link
         self._reset = reset
         self.recovered = RecoveredShards()
-        self.health = DiskHealth()
         self.compaction_pace = UpkeepPace(state, state.client_load, state.timer)
         self.needs_header = False
         """Whether the settings have changed since the last `segment_header`, so that a new segment should be started.
@@ -203,7 +201,7 @@ class WalPort:
         return bool(self._open_ends())
 
     def check_held_segments(self, existing: Container[int]) -> None:
-        """Tell which segments exist. Call this after `recover`, and before a rewrite."""
+        """Tell which segments exist. Call this after `recover`."""
         self.state.storage.stale.check_segments(existing)
 
     def load_from_segments(self, read_segments: ReadSegments, read: ReadValue) -> Iterator[None] | None:
@@ -260,16 +258,6 @@ class WalPort:
         """Whether `take_append` would return something."""
         return bool(self.state.wal.records)
 
-    @property
-    def appends(self) -> int:
-        """The number of appends that have been taken so far."""
-        return self.state.wal.appends
-
-    @property
-    def disk_trouble(self) -> str:
-        """The trouble with the disk that was last reported, or ""."""
-        return self.state.wal.disk.trouble
-
     def take_append(self) -> Append | None:
         """Remove and return the records that the node has produced since the last call, if there are any."""
         if not self.state.wal.records:
@@ -284,23 +272,23 @@ class WalPort:
         stale = self.state.storage.stale
         return stale.open_ends() if stale.has_open_ends else ()
 
-    def on_appended(self, append: Append, location: tuple[int, int] | None) -> None:
-        """Record the (segment, offset) of an append, or None if it was dropped. Report the appends in their order."""
+    def on_appended(self, append: Append, location: tuple[int, int]) -> None:
+        """Record the (segment, offset) of an append. Report the appends in their order."""
         storage = self.state.storage
         storage.overflow.appending_bytes -= append.spillable_bytes
-        if location is None:
-            storage.unlogged.add(append.records)
-            storage.stale.on_dropped()
-            return
         segment, begin = location
         storage.overflow.record_locations(append.records, append.body, segment, begin)
         if append.ending:
             storage.stale.on_appended(segment, append.ending)
 
     @property
-    def is_excused(self) -> bool:
-        """Whether the runtime should drop the appends that wait, and treat the WAL as failed (SAFETY 70)."""
-        return self.health.is_excused
+    def is_disqualified(self) -> bool:
+        """Whether the map lists this node without its disk, so that it must exit (SAFETY 70).
+
+        Only a manager of zkv 0.8 does that. It expects the node to go on without logging.
+        """
+        member = self.state.map.members.get(self.state.boot)
+        return member is not None and not member.disk
 
     def take_sync_request(self) -> bool:
         """Return whether a peer is waiting for the append that was just taken to be synced."""
@@ -346,27 +334,10 @@ class WalPort:
         """Whether some appends to values were logged as suffixes, and have not been compacted (SAFETY 41)."""
         return bool(self.state.storage.chains)
 
-    def first_append(self) -> Append:
-        """Return the header with which a rewrite begins. The runtime reports it to `on_appended` if that starts."""
-        return Append(self.segment_header(), (), self._open_ends())
-
     def rewrite(self) -> Iterator[None]:
         """Queue WAL records for all entries, yielding after each portion, so that all older segments can be deleted."""
-        return self._in_this_cluster(rewrite(self.state))
-
-    def add_unlogged(self) -> Iterator[None]:
-        """Do what `rewrite` does, for a WAL whose older segments have all been compacted."""
-        return self._in_this_cluster(add_unlogged(self.state))
-
-    @property
-    def has_unlogged(self) -> bool:
-        """Whether writes have been dropped since this node started or last repaired its WAL."""
-        return bool(self.state.storage.unlogged)
-
-    def _in_this_cluster(self, work: Iterator[None]) -> Iterator[None]:
-        """Run `work`, but stop if the node's storage is replaced between two portions."""
         storage = self.state.storage
-        for _ in work:
+        for _ in rewrite(self.state):
             yield
             if self.state.storage is not storage:
                 return  # the node has joined another cluster and has no entries left
@@ -388,7 +359,7 @@ class WalPort:
 
     @property
     def has_spilled(self) -> bool:
-        """Whether some values are only on disk, so that a `rewrite` needs further steps to read them."""
+        """Whether some values are only on disk, so that a `rewrite` is impossible."""
         return self.state.storage.store.spilled_bytes > 0
 
     @property

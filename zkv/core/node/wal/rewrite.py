@@ -1,22 +1,19 @@
-"""Produce the WAL records that make old segments unnecessary: segment headers, compaction and full rewrites.
+"""Produce the WAL records that make old segments unnecessary: segment headers, and the entries of compaction.
 
 The WAL is compacted segment by segment, oldest first. Each segment starts with a `segment_header`, so older segments
 are needed only for their entries, and only for the newest entry of each key. `compact` appends those again, after which
-the old segment can be deleted. After a disk failure, `rewrite` appends every entry from memory. If there is no room for
-that, the runtime instead compacts all old segments, and `add_unlogged` then appends the entries that they lacked.
+the old segment can be deleted. A node with little data instead appends every entry with `rewrite`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from itertools import compress
 from operator import eq
 
 from zkv.core import quotas
-from zkv.core.node.entries.sizes import size_of
 from zkv.core.node.entries.stored import columns_of, expires_ms_of, versions_of
 from zkv.core.node.state import NodeState
-from zkv.core.node.storage.unlogged import LoggedRow
 from zkv.core.node.storage.wal_records import (
     AT_ONCE,
     AT_ONCE_BYTES,
@@ -73,8 +70,7 @@ def session_rows(state: NodeState) -> list[SessionRow]:
 def compact(state: NodeState, old: Iterable[EntryRow]) -> None:
     """Queue a WAL record with those entries of an old segment that are still the newest of their keys.
 
-    An entry that later suffixes may extend is replaced by the current value of its key (SAFETY 41), and so is one whose
-    successor the WAL lacks.
+    An entry that later suffixes may extend is replaced by the current value of its key (SAFETY 41).
     """
     store = state.storage.store
     chains = state.storage.chains
@@ -91,45 +87,15 @@ def compact(state: NodeState, old: Iterable[EntryRow]) -> None:
             if whole is not None and whole[0] != version:
                 alive.append((shard, whole[0], key, whole[1], whole[2]))
                 state.counters["chains compacted"] += 1
-    unlogged = state.storage.unlogged
-    if unlogged:  # the keys whose current entries a failed WAL lacks
-        for shard, key, version, _ in old:
-            row = unlogged.take(shard, key)
-            if row is None:
-                continue
-            _, present_version, *_ = row
-            if present_version != version:
-                alive.append(row)
-    _add_entries(state, alive)
-
-
-def add_unlogged(state: NodeState) -> Iterator[None]:
-    """Queue WAL records for the entries that the WAL still lacks, in portions like those of `rewrite`."""
-    rows: list[LoggedRow] = []
-    size = 0
-    for count, row in enumerate(state.storage.unlogged.take_all(), 1):
-        if row is not None:
-            rows.append(row)
-            size += size_of(row[3])
-        if count % AT_ONCE == 0 or size >= AT_ONCE_BYTES:
-            _add_entries(state, rows)
-            rows = []
-            size = 0
-            yield
-    _add_entries(state, rows)
-    yield
-
-
-def _add_entries(state: NodeState, rows: Sequence[LoggedRow]) -> None:
-    if rows:
-        shards, versions, keys, values, expiries = zip(*rows, strict=True)
+    if alive:
+        shards, versions, keys, values, expiries = zip(*alive, strict=True)
         state.wal.add(Entries(shards, versions, keys, values, expiries if any(expiries) else None))
 
 
 def rewrite(state: NodeState) -> Iterator[None]:
     """Queue WAL records for the current value of every entry, yielding after each bounded portion.
 
-    After each yield, the caller must append the records before the node's next step.
+    No value may be spilled. After each yield, the caller must append the records before the node's next step.
     """
     store = state.storage.store
     overflow = state.storage.overflow
@@ -143,19 +109,17 @@ def rewrite(state: NodeState) -> Iterator[None]:
                 table = store.view(shard)
                 chosen = {}
                 size = 0
-                end = done
-                while end < min(len(keys), done + AT_ONCE) and size < AT_ONCE_BYTES:
-                    entry = table.get(keys[end])
+                end = min(len(keys), done + AT_ONCE)
+                while done < end and size < AT_ONCE_BYTES:
+                    entry = table.get(keys[done])
                     if entry is not None:
-                        chosen[keys[end]] = entry
+                        chosen[keys[done]] = entry
                         size += overflow.size_of_all([entry])
-                    end += 1
+                    done += 1
                 entries = overflow.load_values(list(chosen.values()))
-                if entries is not None:  # otherwise some values are still being read from the old segments
-                    done = end
+                assert entries is not None, "a rewrite needs every value in memory"
                 if entries:
                     versions, values, expiries = columns_of(entries)
                     until = expiries if any(expiries) else None
                     state.wal.add(Entries([shard] * len(chosen), versions, list(chosen), values, until))
                 yield
-    state.storage.unlogged.clear()

@@ -59,7 +59,7 @@ def test_launcher_decides_by_itself_which_values_are_new():
 def test_rule_74_shard_keeps_a_replica_whose_disk_has_room():
     harness = ManagerHarness(shards=3, working=True)
     for name in "ABC":
-        harness.manager.roster.set_disk(boot_of(name), True)
+        harness.manager.roster.declare_disk(boot_of(name), True, 0.0)
 
     def run_with_disk(trouble):
         harness.request(wire.HELLO, "A", [__version__, [], trouble, [], None])

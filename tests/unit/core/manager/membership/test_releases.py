@@ -244,7 +244,7 @@ def test_state_with_a_later_version_is_refused():
         StatePages(StatePages({}).write([Persist(None, stored)]))
 
 
-@pytest.mark.parametrize(("trouble", "durability"), [("full", "process"), ("failed", "none"), ("rewriting", "none")])
+@pytest.mark.parametrize(("trouble", "durability"), [("full", "process"), ("failed", "none")])
 def test_disk_trouble_degrades_the_status_until_it_ends(trouble, durability):
     harness = ManagerHarness(working=True)
     harness.load["A"] = harness.manager.roster.load[boot_of("A")]._replace(durability=1)
@@ -256,6 +256,13 @@ def test_disk_trouble_degrades_the_status_until_it_ends(trouble, durability):
         node = status["nodes"][0]
         assert (status["health"], node["disk_trouble"], node["durability"]) == (health, reported, kept)
     assert [event.data["trouble"] for event in harness.events_of("disk")] == [trouble, ""]
+
+
+def test_node_of_the_last_release_that_rewrites_its_wal_still_counts_as_failed():
+    harness = ManagerHarness(working=True)
+    for reported in ("failed", "rewriting"):
+        harness.request(wire.HELLO, "A", [__version__, [], reported, []])
+    assert [event.data["trouble"] for event in harness.events_of("disk")] == ["failed"]
 
 
 # --- other protocols --------------------------------------------------------------------------------------------------
