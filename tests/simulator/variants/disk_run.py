@@ -121,14 +121,15 @@ class DiskCluster(SimCluster):
         return super().start_node(name)
 
     def persist(self, effect: Persist) -> None:
-        for shard, entry in effect.delta.shards.items() if effect.delta else ():
+        changed = effect.delta.shards if effect.delta else {}
+        for shard, entry in changed.items():
             copy = self.by_boot[entry.primary].core.state.storage.stale.copies.get(shard)
             if copy:
                 self.commit_checker.resume_from(shard, entry.primary, copy.report.position)
-        for boot in self.manager.core.roster.suspended if effect.delta else ():
+        for boot in self.manager.core.roster.suspended:
             self.counters["nodes suspended"] += any(
                 boot in self.map.shards[shard].replicas and boot not in entry.replicas
-                for shard, entry in effect.delta.shards.items()
+                for shard, entry in changed.items()
             )
         super().persist(effect)
         if self.on_new_timeline and effect.delta is not None and effect.delta.version != effect.delta.base + 1:

@@ -78,30 +78,29 @@ class Server(Process):
             self.shutdown.on_exit(self, how)
 
 
-def stop(machine, tmp_path, *, node_exit_s):
+def stop(machine, *, node_exit_s):
     loop = VirtualLoop(machine)
     history = []
     manager = Server(MANAGER, MANAGER_PID, loop, history, exit_s=SLOWDOWN)
     node = Server("server1", NODE_PID, loop, history, exit_s=node_exit_s)
     cluster = Mock(spec=[], phase="stopping", nodes=Mock(children=lambda: [node]))
-    cluster.spec = ClusterSpec(str(tmp_path), 1, 1)
     shutdown = Shutdown(cluster, loop, managers=lambda: [manager], slack_s=lambda: 0.0, on_last_stage=Mock())
     manager.shutdown = node.shutdown = shutdown
-    shutdown.begin(has_run=True)
+    shutdown.begin()
     loop.run()
     return history
 
 
-def test_stop_keeps_its_order_and_kills_no_slow_process(machine, tmp_path):
+def test_stop_keeps_its_order_and_kills_no_slow_process(machine):
     machine.slowdowns = {MANAGER_PID: SLOWDOWN, NODE_PID: SLOWDOWN}
-    history = stop(machine, tmp_path, node_exit_s=SLOWDOWN)
+    history = stop(machine, node_exit_s=SLOWDOWN)
     assert history == ["manager is asked", "manager exits", "server1 is asked", "server1 exits"]
 
 
 @pytest.mark.parametrize("node_slowdown", [1, SLOWDOWN], ids=["blocked", "in an endless loop"])
-def test_stop_kills_a_hung_node_on_a_busy_machine(machine, tmp_path, node_slowdown):
+def test_stop_kills_a_hung_node_on_a_busy_machine(machine, node_slowdown):
     machine.slowdowns = {MANAGER_PID: SLOWDOWN, NODE_PID: node_slowdown}
-    assert stop(machine, tmp_path, node_exit_s=None)[-1] == "server1 is killed"
+    assert stop(machine, node_exit_s=None)[-1] == "server1 is killed"
 
 
 @pytest.mark.parametrize(("timeout_s", "gives_up_s"), [(None, SLOWDOWN * STALL_S), (60, 60)])
