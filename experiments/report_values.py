@@ -349,8 +349,14 @@ def campaign(records: Records) -> Values:
     return {
         "rows": "\n".join(rows),
         "unknown": counted(sum(line["unknown"] for line in records), "write"),
+        "errors": counted(sum(sum(line["errors"].values()) for line in records), "error"),
+        "unavailable": f"{sum(_unavailable(line['errors']) for line in records):,}",
         "undecided": caveat if undecided else "",
     }
+
+
+def _unavailable(errors: dict[str, int]) -> int:
+    return sum(count for error, count in errors.items() if error.startswith("ShardUnavailable"))
 
 
 def _test_row(name: str, commit: str, runs: int, seconds: float, counts: Iterable[int]) -> str:

@@ -24,11 +24,8 @@ sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repositor
 from experiments.shared.progress import announced
 from experiments.shared.record import experiment, record
 from tests.chaos.__main__ import format_report, run_chaos_test
-from tests.chaos.outages import ALL, BASELINE
 
 QUICK_MINUTES: Final = 0.5
-QUOTED: Final = {"killed": "kills", "paused": "pauses", "cut_off": "nodes cut off", "calm": BASELINE, "all": ALL}
-"""Word in the names of quotes -> kind of fault."""
 
 
 def expected_s(minutes: float, quick: bool, **_: object) -> float:

@@ -175,8 +175,9 @@ def format_report(figures: Mapping[str, Any]) -> str:
         "",
         _outage_table(figures["outages"]),
         "",
-        "Client wait per fault: the longest small call during the fault or the following second. Only faults that",
-        "overlapped no other are counted. Clients and nodes share this machine's CPUs: `no fault` is the baseline.",
+        "A fault is isolated if the cluster was healthy and no other fault occurred within a second. The times are",
+        "those of the longest small call during an isolated fault or the following second, if none of them failed.",
+        "Clients and nodes share this machine's CPUs: `no fault` is the baseline. `all` includes every fault and call.",
     ]
     if figures["cache_kills"]:
         lines.append(f"In addition, nodes of the cache cluster were killed {figures['cache_kills']:,} times.")
@@ -263,9 +264,14 @@ def _client_faults(crew: Mapping[str, Any]) -> str:
 
 
 def _outage_table(outages: Mapping[str, Mapping[str, Any]]) -> str:
-    rows: list[tuple[str, ...]] = [("fault", "times", "counted", "p50 ms", "p95 ms", "max ms")]
+    rows: list[tuple[str, ...]] = [
+        ("fault", "times", "isolated", "with failures", "failed calls", "p50 ms", "p95 ms", "max ms")
+    ]
     for kind, outage in sorted(outages.items(), key=lambda item: item[1]["faults"]):
-        figures = (outage[name] for name in ("faults", "counted", "p50_ms", "p95_ms", "max_ms"))
+        figures = (
+            outage[name]
+            for name in ("faults", "counted", "with_failures", "failed_calls", "p50_ms", "p95_ms", "max_ms")
+        )
         rows.append((kind, *("-" if figure is None else f"{figure:,}" for figure in figures)))
     return _table(rows)
 

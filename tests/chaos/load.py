@@ -189,18 +189,30 @@ class Loader(Worker):
             else:
                 result = getattr(kv, call.method)(*call.arguments, **call.options)
         except ZkvError as error:
-            self.record_error(call.method, error)
-            self.record_latency(call.method, began_ms, error)
+            self.record_failure(call, error, began_ms)
         else:
             self.record_result(call, result, began_ms)
-            self.record_latency(call.method, began_ms)
+
+    def record_failure(self, call: CallSpec, error: ZkvError, began_ms: float) -> None:
+        """Count a call that has raised an error."""
+        self.record_error(call.method, error)
+        self._record_failed_wait(call, error, began_ms)
+
+    def _record_failed_wait(self, call: CallSpec, error: ZkvError, began_ms: float) -> None:
+        if call.options.get("timeout_s") not in SHORT_TIMEOUTS_S:  # those are meant to expire
+            self.record_latency(call.method, began_ms, error)
 
     def record_result(self, call: CallSpec, result: Any, began_ms: float) -> None:
-        """Count a call that has returned, and check its result."""
-        self.record_success(f"call: {call.method}", began_ms)
-        for outcome in result if isinstance(result, list) else ():
-            if isinstance(outcome, ZkvError):
-                self.record_error(call.method, outcome)
+        """Count a call that has returned, and check its result. A batch that returns an error has failed."""
+        outcomes = result if isinstance(result, list) else ()
+        errors = [outcome for outcome in outcomes if isinstance(outcome, ZkvError)]
+        for error in errors:
+            self.record_error(call.method, error)
+        if errors:
+            self._record_failed_wait(call, errors[0], began_ms)
+        else:
+            self.record_success(f"call: {call.method}", began_ms)
+            self.record_latency(call.method, began_ms)
         wrong = describe_mismatch(call, result)
         if wrong:
             self.recorder.violation("wrong-result", wrong)
@@ -249,11 +261,9 @@ class AsyncLoader(Loader):
                 else:
                     result = await getattr(kv, call.method)(*call.arguments, **call.options)
             except ZkvError as error:
-                self.record_error(call.method, error)
-                self.record_latency(call.method, began_ms, error)
+                self.record_failure(call, error, began_ms)
             else:
                 self.record_result(call, result, began_ms)
-                self.record_latency(call.method, began_ms)
 
     async def _scan(self, kv: AsyncClient) -> None:
         while not self.stopped.is_set():

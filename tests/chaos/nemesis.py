@@ -116,6 +116,8 @@ class Nemesis:
             self._due.remove((due_s, undo))
             self._attempt(undo)
         if now_s >= self._next_s:
+            was_healthy = self._is_healthy()
+            self._current = Fault(1000 * time.monotonic(), "", was_healthy)
             self._attempt(self.rng.choice(self._actions))
             self._next_s = time.monotonic() + self.rng.choice(self._intervals_s)
 
@@ -128,8 +130,22 @@ class Nemesis:
         self.cluster.wait_healthy(HEAL_TIMEOUT_S)
         self._link.close()
 
+    def _is_healthy(self) -> bool:
+        """Return whether the cluster has recovered from all earlier faults."""
+        if self._disrupted:
+            return False
+        try:
+            processes = self.cluster.status()["nodes"]
+            status = self._link.status()
+        except (ZkvError, OSError):
+            return False
+        # The manager may not have noticed the last kill yet.
+        expected = {node["boot"] for node in processes if node["state"] != "left"}
+        running = {node["boot"] for node in processes if node["up"]}
+        members = {node["boot"] for node in status["nodes"] if node["state"] == "up"}
+        return status["health"] == "healthy" and expected == running == members
+
     def _attempt(self, act: Callable[[], None]) -> None:
-        self._current = Fault(1000 * time.monotonic(), "", was_healthy=not self._disrupted)
         try:
             act()
         except (LaunchError, UsageError) as error:

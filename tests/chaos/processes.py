@@ -22,7 +22,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
-from tests.chaos.outages import SLOT_MS
+from tests.chaos.outages import SLOT_MS, Calls, Slot
 from tests.chaos.recorder import Recorder
 from zkv.errors import OutOfMemory, ProtocolError, UsageError, ZkvError
 
@@ -69,8 +69,8 @@ class WorkerReport:
     counts: Counter[str] = field(default_factory=Counter)
     errors: Counter[str] = field(default_factory=Counter)
     """Number of errors by type. Errors with an unknown outcome are counted separately."""
-    slots: dict[int, float] = field(default_factory=dict)
-    """Number of an interval of `SLOT_MS` -> duration in milliseconds of the longest small call that started in it."""
+    slots: dict[Slot, Calls] = field(default_factory=dict)
+    """The small calls, by when they started and how they ended."""
     longest_ms: float = 0.0
     """Duration of the longest successful call."""
     longest_what: str = ""
@@ -128,13 +128,14 @@ class Worker:
                 self.report.longest_what = f"{what} at {began_ms / 1000:.1f} s"
 
     def record_latency(self, what: str, began_ms: float, error: ZkvError | None = None) -> None:
-        """Record the duration of a small call, whether or not it succeeded."""
+        """Record the duration of a small call, and whether it has failed with an `error`."""
         took_ms = self.recorder.now_ms() - began_ms
-        slot = int(began_ms / SLOT_MS)
+        slot = Slot(int(began_ms / SLOT_MS), has_failed=error is not None)
+        call = Calls(took_ms, failed=0 if error is None else 1)
         with self._lock:
-            self.report.slots[slot] = max(took_ms, self.report.slots.get(slot, 0.0))
+            self.report.slots[slot] = call.joined(self.report.slots.get(slot, Calls()))
         if took_ms > SLOW_CALL_MS:
-            end = f": {type(error).__name__}: {error}" if error else ""
+            end = f" FAILED: {type(error).__name__}: {error}" if error else ""
             self.report.waits.append((took_ms, f"{self.job.name}: {what} at {began_ms / 1000:.1f} s{end}"))
 
     def record_error(self, what: str, error: ZkvError) -> None:

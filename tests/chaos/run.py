@@ -54,7 +54,7 @@ from tests.chaos.groups.crew import GroupCrew
 from tests.chaos.history_export import write_history
 from tests.chaos.load import AsyncLoader, Loader, ThreadsLoader
 from tests.chaos.nemesis import Nemesis, data_dir_of
-from tests.chaos.outages import Fault, outages
+from tests.chaos.outages import Calls, Fault, Slot, outages
 from tests.chaos.processes import TIMEOUT_S, WorkerJob, WorkerPool, WorkerReport
 from tests.chaos.recorder import HITS, Recorder, RecordingClient
 from tests.chaos.scans_and_locks import KEPT_GENERATIONS, ScanWorker
@@ -125,7 +125,7 @@ class ChaosTest:
         self.fault_log: list[tuple[float, str]] = []
         self.run_violations: list[Violation] = []
         """Violations that are not in the records."""
-        self.slots: dict[int, float] = {}
+        self.slots: dict[Slot, Calls] = {}
         """The merged `WorkerReport.slots` of the main cluster's workers."""
         self.longest = (0.0, "")
         self.waits: list[tuple[float, str]] = []
@@ -321,8 +321,8 @@ class ChaosTest:
         if report.name in cached_reads.WORKERS:
             self.hits[report.name] = report.counts[HITS]  # its calls last longer when it is paused
         elif "cache" not in report.name:
-            for slot, took_ms in report.slots.items():
-                self.slots[slot] = max(took_ms, self.slots.get(slot, 0.0))
+            for slot, calls in report.slots.items():
+                self.slots[slot] = calls.joined(self.slots.get(slot, Calls()))
             self.longest = max(self.longest, (report.longest_ms, f"{report.name}: {report.longest_what}"))
             self.waits += report.waits
         if report.failure:

@@ -19,11 +19,13 @@ import pytest
 from tests.chaos import check, history_export
 from tests.chaos import recorder as records
 from tests.chaos.bulk import BulkLoader
-from tests.chaos.outages import ALL, BASELINE, Fault, outages
+from tests.chaos.nemesis import Nemesis
+from tests.chaos.outages import ALL, BASELINE, Calls, Fault, Slot, outages
 from tests.chaos.processes import WorkerJob, WorkerPool
 from tests.checkers.violations import Violation
-from tests.process.support import WAIT_S, environment, eventually
+from tests.process.support import STEADY, WAIT_S, environment, eventually
 from tests.support.wording import check_wording
+from zkv import LocalCluster
 from zkv.core.shardmap import shard_of
 
 pytestmark = [
@@ -123,18 +125,44 @@ def check_history(lines: list[dict[str, Any]]) -> None:
             assert line["value"] is None or line["version"] >= max(ended, default=0), (key, line)
 
 
+def succeeded(longest_ms):
+    return {Slot(number): Calls(took_ms) for number, took_ms in longest_ms.items()}
+
+
 def test_outages_per_kind_count_only_isolated_faults() -> None:
     faults = [Fault(1000, "kill"), Fault(2500, "cut"), Fault(3000, "kill"), Fault(9000, "kill", was_healthy=False)]
-    found = outages(faults, {50: 7.0, 100: 40.0, 199: 50.0, 200: 900.0, 260: 70.0, 905: 80.0})
-    assert found["kill"] == {"faults": 3, "counted": 1, "p50_ms": 50, "p95_ms": 50, "max_ms": 50}
-    assert found["cut"] == {"faults": 1, "counted": 0, "p50_ms": None, "p95_ms": None, "max_ms": None}
+    found = outages(faults, succeeded({50: 7.0, 100: 40.0, 199: 50.0, 200: 900.0, 260: 70.0, 905: 80.0}))
+    no_failures = {"with_failures": 0, "failed_calls": 0}
+    assert found["kill"] == {"faults": 3, "counted": 1, "p50_ms": 50, "p95_ms": 50, "max_ms": 50} | no_failures
+    assert found["cut"] == {"faults": 1, "counted": 0, "p50_ms": None, "p95_ms": None, "max_ms": None} | no_failures
     assert (found[ALL]["faults"], found[ALL]["max_ms"]) == (4, 900)
     assert (found[BASELINE]["faults"], found[BASELINE]["max_ms"]) == (1, 7)
 
 
 def test_call_in_flight_at_fault_counts_as_its_outage() -> None:
-    found = outages([Fault(10_000, "kill")], {950: 2.0, 999: 640.0, 1010: 3.0})
+    found = outages([Fault(10_000, "kill")], succeeded({950: 2.0, 999: 640.0, 1010: 3.0}))
     assert (found["kill"]["max_ms"], found[BASELINE]["max_ms"]) == (640, 2)
+
+
+def test_failed_calls_are_counted_and_their_timeout_is_no_outage() -> None:
+    slots = succeeded({1000: 30.0, 2000: 70.0}) | {Slot(1000, has_failed=True): Calls(6000.0, failed=3)}
+    found = outages([Fault(10_000, "kill"), Fault(20_000, "kill")], slots)
+    for kind in ("kill", ALL):
+        assert [found[kind][name] for name in ("counted", "with_failures", "failed_calls", "max_ms")] == [2, 1, 3, 70]
+
+
+def test_fault_after_a_kill_is_not_isolated_until_the_cluster_has_healed() -> None:
+    with LocalCluster(nodes=3, shards=4, **STEADY) as cluster:
+        cluster.wait_healthy()
+        nemesis = Nemesis(cluster, 1, name="main", kills_only=True)
+        try:
+            for count in (1, 2):
+                nemesis._next_s = 0.0
+                nemesis.step()
+                assert len(nemesis.faults) == count
+        finally:
+            nemesis._link.close()
+    assert [fault.was_healthy for fault in nemesis.faults] == [True, False]
 
 
 # --- The checks ---------------------------------------------------------------------------------------------------
