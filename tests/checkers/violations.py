@@ -68,7 +68,7 @@ KINDS: Final[dict[str, KindInfo]] = {
     # The manager and the protocol
     "invalid-map": KindInfo("A map was used before it was durable, or does not follow the last one.", (1, 30, 39, 40)),
     "wrong-version": KindInfo("A cluster version was used before it was durable, or a member does not support it."),
-    "false-death": KindInfo("The manager treated a live node as dead.", (32, 33, 36, 38)),
+    "false-death": KindInfo("The manager treated a live node as dead.", (31, 32, 33, 36, 38)),
     "forged-frame": KindInfo("A node accepted a frame or a request for which its sender lacks the right.", (38, 56)),
     "revoked-access": KindInfo("A user has a right although its removal was confirmed.", (57,)),
     "lost-user": KindInfo("A user lacks a right although its grant was confirmed.", (57,)),

@@ -37,6 +37,7 @@ from tests.mutations import (  # noqa: F401  # each registers its mutations
     restores,
     results,
     slow_machines,
+    slow_nodes,
     step_work,
     stops,
     switches,

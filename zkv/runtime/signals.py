@@ -7,12 +7,14 @@ import signal
 import socket
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from types import FrameType, TracebackType
 from typing import Final, Self, TypeVar
 
 T = TypeVar("T")
 
 _CHECK_S: Final = 0.05
+_DISCARDED_BYTES: Final = 4096
 
 
 def hangup_means_exit() -> bool:
@@ -51,6 +53,18 @@ class Termination:
         self.requested = True
         if number == signal.SIGINT:
             self.is_interrupt = True
+        self._wake()
+
+    def _wake(self) -> None:
+        with suppress(BlockingIOError):
+            self._writer.send(b"\0")
+
+    def discard_other_signals(self) -> None:
+        """Make `fd` readable only if `requested` is set. Every signal that has a handler makes it readable."""
+        with suppress(BlockingIOError):
+            self._reader.recv(_DISCARDED_BYTES)
+        if self.requested:
+            self._wake()
 
     def check(self) -> None:
         """Raise Terminated if a signal has arrived."""

@@ -161,9 +161,10 @@ def test_rule_32_only_partitioned_peer_is_reported_in_idle_mode() -> None:
     bench.advance(20_000)
     assert "P -> M ACCUSE" in bench.trace
     assert "C -> M ACCUSE" not in bench.trace
-    bench.trace.clear()
     bench.beacon()
-    bench.advance(700)
+    bench.advance(100)  # the nodes withdraw their reports
+    bench.trace.clear()
+    bench.advance(600)
     assert not any("ACCUSE" in line for line in bench.trace), "peers get a grace period after idle mode"
     bench.advance(200)
     assert "P -> M ACCUSE" in bench.trace

@@ -25,6 +25,8 @@ HEAL_MS: Final = 60_000.0
 """Time limit after the last fault for shards to regain their replicas, and then to settle. Probations end first.
 The time that the data needs at the rate limit of backfills is added (`Liveness._wait_for_replicas`).
 """
+MARGIN_FACTOR: Final = 9
+"""The manager waits for a silent node at most this multiple of `dead_ms` longer than usual."""
 RECOVERY_MS: Final = 6000.0
 """Time limit after the last fault for the cluster to serve again."""
 WRITE_MS: Final = 3900.0
@@ -114,6 +116,7 @@ class Liveness:
         early_ms, late_ms = (self.run.rng.uniform(*bounds) * settings.suspect_ms for bounds in ((1.0, 1.5), (0.1, 0.3)))
         gone.pause()
         sim.run(sim.clock.now_ms + settings.dead_ms - early_ms)
+        self._await_margin(gone)
         absent.pause()
         sim.run(sim.clock.now_ms + early_ms + late_ms)
         absent.resume()
@@ -121,6 +124,17 @@ class Liveness:
         sim.counters["nodes that stopped responding permanently"] += 1
         self._check_reads(newcomer, gone, "to a client without a manager that has missed a failover")
         sim.counters[CAUGHT_UP] += 1
+
+    def _await_margin(self, silent: NodeProcess) -> None:
+        """Let the time pass that a node gets for earlier delays on its machine, and check its bound (SAFETY 31)."""
+        sim = self.sim
+        roster = sim.manager.core.roster
+        margin_ms = roster.margin_ms(silent.boot) if silent.boot in roster.members else 0.0
+        if margin_ms > MARGIN_FACTOR * sim.manager.core.settings.dead_ms:
+            raise Violation("unavailable", f"the manager would wait {margin_ms:.0f} ms longer for {silent.pid}")
+        if margin_ms:
+            sim.counters["failovers delayed by a margin"] += 1
+            sim.run(sim.clock.now_ms + margin_ms)
 
     def _check_reads(self, client: ClientProcess, gone: NodeProcess | None, situation: str) -> None:
         """Check that a client can soon read every key that has a copy on a running node other than `gone`."""

@@ -25,7 +25,16 @@ IDLE_TICK_MS: Final = 1000.0
 IDLE_BEACON_MAX_MS: Final = 500.0
 """Maximum beacon interval in idle mode. With a longer one, nodes would conclude that the manager has failed."""
 PASSIVE_KINDS: Final = frozenset(
-    (wire.HEARTBEAT, wire.HELLO, wire.MAP_PULL, wire.STATUS_PULL, wire.ADMIN, wire.LEADER_PULL, wire.QUOTA_REPORT)
+    (
+        wire.HEARTBEAT,
+        wire.WORKING,
+        wire.HELLO,
+        wire.MAP_PULL,
+        wire.STATUS_PULL,
+        wire.ADMIN,
+        wire.LEADER_PULL,
+        wire.QUOTA_REPORT,
+    )
 )
 """Kinds of message that do not end idle mode. The consequences of an operator command may still end it."""
 

@@ -71,8 +71,8 @@ class Outbox:
             self._map_requests.setdefault(route, (target, known))
 
     def refuse(self, route: bytes, header: wire.Header, code: int, text: str) -> None:
-        """Queue a REFUSED, unless the refused frame is a heartbeat or itself a REFUSED."""
-        if header.kind not in (wire.REFUSED, wire.HEARTBEAT):
+        """Queue a REFUSED, unless the refused frame is a heartbeat, a WORKING or itself a REFUSED."""
+        if header.kind not in (wire.REFUSED, wire.HEARTBEAT, wire.WORKING):
             self.reply(route, header.sender, messages.Refused.of_message(code, text[: wire.REASON_CHARS]))
 
     def refuse_protocol(self, route: bytes, frame: bytes) -> None:

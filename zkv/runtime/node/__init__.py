@@ -13,6 +13,7 @@ Modules:
     direct_handshakes authenticates them, if the node has a secret
     certificate       creates the key and certificate for that
     side_ports        connects to the manager's heartbeat and map ports, or does without them
+    cpu_timer         interrupts a long step, so that the node can tell the manager that it is working
     link_diagnosis    probes peers to which the node has no connection
     partition_filter  drops frames to simulate network partitions
     stall_log         logs the node's stalls, and reports a disk that blocks its event loop

@@ -7,18 +7,28 @@ manager repeats its broadcasts on that link (`zkv.core.manager.membership.blocke
 
 from __future__ import annotations
 
+import time
+from contextlib import suppress
 from typing import Final
+
+import zmq
 
 from zkv.core.derived_timers import handshake_ms, manager_silence_ms
 from zkv.core.node.cluster.manager_link import ManagerLink
+from zkv.core.node.cluster.working_notices import WorkingNotices
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import HEARTBEAT_PORT, MAP_PORT
 from zkv.core.settings import ClusterSettings
+from zkv.runtime import clock
 from zkv.runtime.transport import sockets
 from zkv.runtime.transport.links import Links, Socket
 from zkv.runtime.transport.poller import has_frames
 
 _SUBSCRIBES: Final = b"\1"
+
+
+def _cpu_ms() -> float:
+    return 1000 * time.process_time()
 
 
 class SidePorts:
@@ -28,6 +38,7 @@ class SidePorts:
         self._links = links
         self._manager_link = manager_link
         self._publisher: Socket | None = None
+        self._working_notices = WorkingNotices()
         self._has_subscriber = False
         """Whether the manager receives what `_publisher` sends."""
         self._connecting: dict[str, object] = {}
@@ -55,8 +66,9 @@ class SidePorts:
             self._links.subscribe(link.map_endpoint)
             connecting[MAP_PORT] = link.map_endpoint, link.subscription
 
-    def send_heartbeat(self, frame: bytes, settings: ClusterSettings, now_ms: float) -> None:
+    def send_heartbeat(self, frame: bytes, settings: ClusterSettings, cluster_version: int, now_ms: float) -> None:
         """Send a heartbeat on a connection that works, if there is one, and report the ports that have none."""
+        self._working_notices.on_heartbeat(frame, settings, cluster_version, now_ms, _cpu_ms())
         self._links.find_leader(frame)
         unconnected = self._find_unconnected(now_ms - manager_silence_ms(settings))
         if HEARTBEAT_PORT in unconnected:
@@ -69,6 +81,16 @@ class SidePorts:
             if now_ms - self._unconnected_ms[port] > handshake_ms(settings):
                 self._unconnected_ms[port] = now_ms
                 self._connecting.pop(port, None)  # ZeroMQ never retries a rejected handshake
+
+    def send_working(self) -> None:
+        """Send a WORKING if one is due. A signal handler calls this, so it leaves the state of the `Links` alone."""
+        now_ms = clock.now_ms()
+        if not self._working_notices.is_due(now_ms):
+            return
+        frame = self._working_notices.take(now_ms, _cpu_ms())
+        if frame is not None and self._publisher is not None:
+            with suppress(zmq.ZMQError):  # the main thread may be replacing the socket
+                sockets.send(self._publisher, frame, sockets.NOW)
 
     def _find_unconnected(self, recent_ms: float) -> tuple[str, ...]:
         """Return the ports that have no connection, unless the whole manager is unreachable."""

@@ -6,6 +6,7 @@
 - `admission`: whether a node may join.
 - `machines`: which nodes share a machine.
 - `failure_detector`: when a silent node counts as down.
+- `delays`: how much longer the timeouts are on a machine that has been slow.
 - `probes`: connection attempts that can prove a silent node dead.
 - `peer_reports`: nodes that other nodes cannot reach.
 - `client_reports`: nodes that clients cannot reach.

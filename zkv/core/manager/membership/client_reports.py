@@ -4,9 +4,9 @@ Such a node is useless as a primary. It keeps its copies, because its peers can 
 *excluded* from being primary: in-sync backups take over its shards, which moves no data. It is readmitted after a
 period without reports, which grows each time the node flaps.
 
-The fault may be on the client's side, so a report counts only after it has persisted for `dead_ms` without a gap. A
-client that cannot reach more than half of the nodes is ignored. At most half of the nodes are excluded, and never all
-in-sync replicas of a shard.
+The fault may be on the client's side, so a report counts only after it has persisted without a gap for `dead_ms` and
+the node's margin (SAFETY 31). A client that cannot reach more than half of the nodes is ignored. At most half of the
+nodes are excluded, and never all in-sync replicas of a shard.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ class ClientReports:
     clock.
     """
 
-    def __init__(self, settings: ClusterSettings) -> None:
+    def __init__(self, settings: ClusterSettings, margin_of: Callable[[int], float]) -> None:
+        self._margin_of = margin_of
         self.set_timers(settings)
         self._reports: dict[int, dict[int, _Report]] = {}
         """Reports by client, then by unreachable node."""
@@ -68,6 +69,13 @@ class ClientReports:
                 now[boot] = _Report(awake_ms, awake_ms)
         if now:
             self._reports[client] = now
+
+    def postpone(self, boot: int, busy_ms: float) -> None:
+        """Make the reports about `boot` younger by a time in which it was too busy to reply."""
+        for nodes in self._reports.values():
+            if boot in nodes:
+                since_ms, last_ms = nodes[boot]
+                nodes[boot] = _Report(min(since_ms + busy_ms, last_ms), last_ms)
 
     def forget(self, boot: int) -> None:
         """Discard all reports about `boot`."""
@@ -112,10 +120,13 @@ class ClientReports:
             if not current:
                 del self._reports[client]
                 continue
-            old = {boot for boot, report in current.items() if report.last_ms - report.since_ms >= self._min_age_ms}
+            old = {boot for boot, report in current.items() if self._has_persisted(boot, report)}
             persistent |= old
             if 2 * len(current) <= len(up):
                 reported.update(current)
                 confirmed |= old
         self.persistent = frozenset(persistent)
         return reported, confirmed
+
+    def _has_persisted(self, boot: int, report: _Report) -> bool:
+        return report.last_ms - report.since_ms >= self._min_age_ms + self._margin_of(boot)

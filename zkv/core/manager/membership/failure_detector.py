@@ -2,7 +2,8 @@
 
 Silence is only grounds for suspicion, because often the manager itself was paused. It is therefore measured on the
 detector's *awake clock*, which advances only while the manager steps at its usual rate: after a ten-second pause, no
-node counts as more silent than before.
+node counts as more silent than before. A node on a machine that has recently been slow gets a *margin* in addition to
+each timeout (see `delays`).
 
 If most nodes fall silent together (*mass silence*), the likely cause is the manager's own network. The manager then
 waits for a longer timeout, or until a node that it can hear also reports the silent ones as unreachable. A proof of
@@ -14,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from math import inf
 
+from zkv.core.manager.membership.delays import RecentDelays
 from zkv.core.settings import ClusterSettings
 
 MASS_SILENCE_FACTOR = 5
@@ -29,7 +31,9 @@ class FailureDetector:
     each frame.
     """
 
-    def __init__(self, settings: ClusterSettings, now_ms: float) -> None:
+    def __init__(self, settings: ClusterSettings, now_ms: float, host_of: Callable[[int], str]) -> None:
+        self._host_of = host_of
+        self._delays = RecentDelays(settings.dead_ms)
         self.set_timers(settings)
         self.beacon_interval_ms: float = settings.heartbeat_ms
         """The current beacon interval. The manager steps at least this often."""
@@ -54,12 +58,15 @@ class FailureDetector:
         """By node that has sent no heartbeat yet, the extra silence that it is allowed (see `watch`)."""
         self._last_frame_ms: dict[int, float] = {}
         """Like `_heard_ms`, but only for nodes from which a frame has actually arrived."""
+        self._due_ms: dict[int, float] = {}
+        """By node that has sent a heartbeat, when its next frame is due."""
 
     def set_timers(self, settings: ClusterSettings) -> None:
         """Judge silence by the timers in `settings`."""
         self._heartbeat_ms = settings.heartbeat_ms
         self._suspect_ms = settings.suspect_ms
         self._dead_ms = settings.dead_ms
+        self._delays.timeout_ms = settings.dead_ms
         self._assumed_reply_ms = self._high_reply_ms = max(settings.suspect_ms / 2, settings.round_trip_ms)
         """Each idle period starts with a high estimate, because regular heartbeats may pass for the first replies."""
 
@@ -113,11 +120,13 @@ class FailureDetector:
         """
         self._heard_ms[boot] = self.awake_ms
         self._allowance_ms[boot] = allowance_ms
+        self._due_ms.pop(boot, None)
 
     def forget(self, boot: int) -> None:
         """Stop watching `boot`."""
-        for table in (self._heard_ms, self._allowance_ms, self._last_frame_ms):
+        for table in (self._heard_ms, self._allowance_ms, self._last_frame_ms, self._due_ms):
             table.pop(boot, None)
+        self._delays.forget(boot)
 
     def record_frame(self, boot: int, heartbeat: bool = True) -> None:
         """Record a heartbeat or another frame from `boot`. Does nothing if `boot` is not watched."""
@@ -133,6 +142,11 @@ class FailureDetector:
         self._oldest_ms = heard_ms if self.all_replied else min(self._oldest_ms, heard_ms)
         if heartbeat:
             self._allowance_ms.pop(boot, None)
+        if boot not in self._allowance_ms:
+            delay_ms = self.awake_ms - self._due_ms.get(boot, inf)
+            self._delays.record(boot, self._host_of(boot), delay_ms, self.awake_ms)
+            # In idle mode, a frame that has been read cannot be late again.
+            self._due_ms[boot] = max(heard_ms + self.beacon_interval_ms, self.awake_ms)
 
     def mark(self, boots: Collection[int]) -> None:
         """Select the nodes that `all_heard` covers."""
@@ -162,23 +176,31 @@ class FailureDetector:
         """Return how long `boot` has been silent on the awake clock. The result is negative within its allowance."""
         return self.awake_ms - self._heard_ms[boot] - self._allowance_ms.get(boot, 0.0)
 
+    def margin_ms(self, boot: int) -> float:
+        """Return how much longer the timeouts of `boot` are, because its machine has recently been slow."""
+        return self._delays.margin_ms(self._host_of(boot), self.awake_ms)
+
+    def counted_silence_ms(self, boot: int) -> float:
+        """Return the part of the silence of `boot` that counts towards the timeouts."""
+        return self.silence_ms(boot) - self.margin_ms(boot)
+
     def is_quiet(self, boot: int) -> bool:
-        """Return whether nothing arrived from `boot` for `suspect_ms`, ignoring its allowance. This justifies a
-        probe.
+        """Return whether nothing arrived from `boot` for `suspect_ms`, ignoring its allowance and its margin. This
+        justifies a probe.
         """
         return self.awake_ms - self._heard_ms[boot] >= self._suspect_ms
 
     def is_fresh(self, boot: int) -> bool:
         """Return whether `boot` is watched and not suspected."""
-        return boot in self._heard_ms and self.silence_ms(boot) < self._suspect_ms
+        return boot in self._heard_ms and self.counted_silence_ms(boot) < self._suspect_ms
 
     def suspects(self, up: Collection[int]) -> list[int]:
         """Return the nodes in `up` that have been silent for at least `suspect_ms`."""
-        return [boot for boot in up if self.silence_ms(boot) >= self._suspect_ms]
+        return [boot for boot in up if self.counted_silence_ms(boot) >= self._suspect_ms]
 
     def next_timeout_ms(self, up: Collection[int]) -> float:
         """Return the time until continued silence next makes a node in `up` suspected or down."""
-        silences_ms = [self.silence_ms(boot) for boot in up]
+        silences_ms = [self.counted_silence_ms(boot) for boot in up]
         limits_ms = self._suspect_ms, self._dead_ms
         return min((limit - silent for silent in silences_ms for limit in limits_ms if silent < limit), default=inf)
 
@@ -195,11 +217,11 @@ class FailureDetector:
         if was_mass_silence and not self.in_mass_silence:
             self._extend_timeouts([boot for boot in silent if not is_reported(boot)])
         bound_ms = self._dead_ms * MASS_SILENCE_FACTOR
-        overdue = [boot for boot in silent if self.silence_ms(boot) >= self._dead_ms]
+        overdue = [boot for boot in silent if self.counted_silence_ms(boot) >= self._dead_ms]
         if not self.in_mass_silence:
             return overdue
         # The manager's own network may be at fault, so it takes a longer silence or a peer's confirmation.
-        return [boot for boot in overdue if self.silence_ms(boot) >= bound_ms or is_reported(boot)]
+        return [boot for boot in overdue if self.counted_silence_ms(boot) >= bound_ms or is_reported(boot)]
 
     def _extend_timeouts(self, late: Collection[int]) -> None:
         """Keep the `late` nodes suspected, instead of marking them down at once, when mass silence ends.
@@ -207,5 +229,5 @@ class FailureDetector:
         The manager's own network was at fault, so their heartbeats may be about to arrive too.
         """
         for boot in late:
-            heard_ms = self.awake_ms - self._suspect_ms - self._allowance_ms.get(boot, 0.0)
+            heard_ms = self.awake_ms - self._suspect_ms - self._allowance_ms.get(boot, 0.0) - self.margin_ms(boot)
             self._heard_ms[boot] = max(self._heard_ms[boot], heard_ms)

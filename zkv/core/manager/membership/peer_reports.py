@@ -1,8 +1,8 @@
 """Resolve partitions between nodes that the manager itself can still hear (SAFETY 32).
 
 A node that its peers cannot reach blocks all writes to the shards that it shares with them, even though its heartbeats
-reach the manager. The peers report it with each heartbeat. A report counts only after it has persisted for `dead_ms`
-without a gap.
+reach the manager. The peers report it with each heartbeat. A report counts only after it has persisted without a gap
+for `dead_ms` and the larger margin of the two nodes (SAFETY 31).
 
 - A node that is reported by a majority of the live nodes that share shards with it, and by at least two, is *isolated*.
   It counts as down until it has not been reported for a while.
@@ -19,7 +19,7 @@ awake clock.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
@@ -52,7 +52,8 @@ class PeerDecisions(NamedTuple):
 class PeerReports:
     """The current peer reports, and the isolations and separations that result from them."""
 
-    def __init__(self, settings: ClusterSettings) -> None:
+    def __init__(self, settings: ClusterSettings, margin_of: Callable[[int], float]) -> None:
+        self._margin_of = margin_of
         self.set_timers(settings)
         self._reports: dict[int, dict[int, _Report]] = {}
         """Reports by reporter, then by unreachable node."""
@@ -88,7 +89,7 @@ class PeerReports:
             if boot == reporter:
                 continue
             old = before.get(boot)
-            if old is not None and awake_ms - old.last_ms < self._gap_ms:
+            if old is not None and self._is_current(reporter, old, awake_ms):
                 now[boot] = _Report(old.since_ms, awake_ms)  # it has persisted without a gap
             else:
                 now[boot] = _Report(awake_ms, awake_ms)
@@ -96,6 +97,13 @@ class PeerReports:
             self._reports[reporter] = now
         else:
             self._reports.pop(reporter, None)
+
+    def postpone(self, boot: int, busy_ms: float) -> None:
+        """Make the reports about `boot` younger by a time in which it was too busy to reply."""
+        for unreachable in self._reports.values():
+            if boot in unreachable:
+                since_ms, last_ms = unreachable[boot]
+                unreachable[boot] = _Report(min(since_ms + busy_ms, last_ms), last_ms)
 
     def forget(self, boot: int) -> None:
         """Discard all reports by or about `boot`."""
@@ -167,9 +175,10 @@ class PeerReports:
         heard = voters & responsive
         for reporter in sorted(heard):
             for boot, report in self._current_reports(reporter, awake_ms).items():
-                if boot not in heard or awake_ms - report.since_ms < self._min_age_ms:
+                age_ms = self._age_ms(reporter, boot, report, awake_ms)
+                if boot not in heard or age_ms < self._min_age_ms:
                     continue
-                may_wait = awake_ms - report.since_ms < MAJORITY_WAIT_FACTOR * self._min_age_ms
+                may_wait = age_ms < MAJORITY_WAIT_FACTOR * self._min_age_ms
                 pending = any(
                     self._majority(suspect, voters, neighbours, awake_ms, 0.0) for suspect in (reporter, boot)
                 )
@@ -185,7 +194,15 @@ class PeerReports:
     def _current_reports(self, reporter: int, awake_ms: float) -> dict[int, _Report]:
         """Return the reports that `reporter` has repeated recently."""
         unreachable = self._reports.get(reporter, {})
-        return {boot: entry for boot, entry in unreachable.items() if awake_ms - entry.last_ms < self._gap_ms}
+        return {boot: entry for boot, entry in unreachable.items() if self._is_current(reporter, entry, awake_ms)}
+
+    def _is_current(self, reporter: int, report: _Report, awake_ms: float) -> bool:
+        return awake_ms - report.last_ms < self._gap_ms + self._margin_of(reporter)
+
+    def _age_ms(self, reporter: int, boot: int, report: _Report, awake_ms: float) -> float:
+        """Return for how long a report has persisted beyond the margins of its two nodes."""
+        margin_ms = max(self._margin_of(reporter), self._margin_of(boot))
+        return max(0.0, awake_ms - report.since_ms - margin_ms)
 
     def _majority(
         self,
@@ -202,7 +219,7 @@ class PeerReports:
         reporters = 0
         for peer in peers:
             entry = self._current_reports(peer, awake_ms).get(boot)
-            if entry is not None and awake_ms - entry.since_ms >= age_ms:
+            if entry is not None and self._age_ms(peer, boot, entry, awake_ms) >= age_ms:
                 reporters += 1
         return reporters if reporters >= 2 and 2 * reporters > len(peers) else 0
 

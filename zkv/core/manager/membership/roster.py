@@ -130,9 +130,9 @@ class Roster:
         """By boot id, when `admission` last refused a node because of a member."""
         self.absences = Absences(self.members, log)
         self.probes = Probes(settings.heartbeat_ms)
-        self._detector = FailureDetector(settings, now_ms)
-        self._peer_reports = PeerReports(settings)
-        self._client_reports = ClientReports(settings)
+        self._detector = FailureDetector(settings, now_ms, lambda boot: self.members[boot].host)
+        self._peer_reports = PeerReports(settings, self._detector.margin_ms)
+        self._client_reports = ClientReports(settings, self._detector.margin_ms)
         self._unreachable = UnreachableNodes()
         self._suspected: set[int] = set()
         self._alarm_ms = float("inf")
@@ -302,6 +302,17 @@ class Roster:
             self.load[boot] = load
             self.record_frame(boot, heartbeat=True)
 
+    def record_working(self, boot: int) -> None:
+        """Record a WORKING. The time since the sender's last frame does not count towards the reports about it."""
+        if boot in self.members and self.members[boot].state == UP:
+            busy_ms = max(0.0, self._detector.silence_ms(boot))
+            for reports in (self._peer_reports, self._client_reports):
+                reports.postpone(boot, busy_ms)
+
+    def margin_ms(self, boot: int) -> float:
+        """Return how much longer the timeouts of a member are, because its machine has recently been slow."""
+        return self._detector.margin_ms(boot)
+
     def record_frame(self, boot: int, heartbeat: bool = False) -> None:
         """Record a frame from `boot`, and readmit the sender if it was down. Frames from non-members are ignored."""
         member = self.members.get(boot)
@@ -324,8 +335,8 @@ class Roster:
         self._probation_ms[boot] = self.awake_ms + self._probations.penalty_ms(boot)
 
     def is_silent(self, boot: int) -> bool:
-        """Return whether `boot`, which must not be proven dead, has been silent for `dead_ms`."""
-        return self._detector.silence_ms(boot) >= self._settings.dead_ms
+        """Return whether `boot`, which must not be proven dead, has been silent for `dead_ms` and its margin."""
+        return self._detector.counted_silence_ms(boot) >= self._settings.dead_ms
 
     def silent_for(self, least_ms: float) -> dict[int, float]:
         """Return, by boot id, the silence of the members that count as up although it has lasted for `least_ms`.

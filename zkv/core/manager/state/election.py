@@ -6,7 +6,8 @@ It therefore starts with everything that its predecessors wrote, and their later
 any clock.
 
 Clocks decide only when to claim leadership. The leader swaps a few times per second, even if nothing has changed. A
-standby takes over when it has seen the same head for a while by its own clock, as in Patroni.
+standby takes over when it has seen the same head for a while by its own clock, as in Patroni. If renewals have
+recently been late, the standby and the leader each add a margin to that time (SAFETY 31).
 
 A swap that gets no reply may have been applied, or may be applied later. The leader therefore reads the head again,
 whose serial number shows whether it was. Until the head shows the swap, the leader resends the same pages; at most one
@@ -19,6 +20,7 @@ from collections.abc import Sequence
 from math import inf
 from typing import Final, NamedTuple
 
+from zkv.core.manager.membership.delays import RecentDelays
 from zkv.core.manager.state.pages import DamagedState, Pages
 from zkv.core.mapsync.leader_discovery import MAX_MANAGERS
 from zkv.core.protocol import wire
@@ -38,6 +40,8 @@ be replaced before it is found.
 """
 REREAD_MS: Final = 2000.0
 """Minimum interval at which a standby rereads all pages of a state that keeps changing."""
+_ANY_LEADER: Final = 0
+_LEADERS_HOST: Final = ""
 
 
 class HeadPage(NamedTuple):
@@ -106,6 +110,7 @@ class Election:
         self._boot = boot
         self._endpoint = endpoint
         self.takeover_ms = takeover_ms
+        self._delays = RecentDelays(takeover_ms)
         self.leads = False
         self.head = HeadPage()
         self.pages: Pages = {}
@@ -147,7 +152,16 @@ class Election:
         """Return whether this manager leads, and has renewed its leadership so recently that no standby has timed
         out.
         """
-        return self.leads and now_ms - self._confirmed_ms < self.takeover_ms
+        return self.leads and now_ms - self._confirmed_ms < self.takeover_ms + self._margin_ms(now_ms)
+
+    def _margin_ms(self, now_ms: float) -> float:
+        return self._delays.margin_ms(_LEADERS_HOST, now_ms)
+
+    def _record_renewal(self, previous_ms: float, now_ms: float) -> None:
+        """Record the delay of a renewal. The delays of successive leaders count together."""
+        delay_ms = now_ms - previous_ms - self.takeover_ms / RENEWALS_PER_TIMEOUT
+        self._delays.timeout_ms = self.takeover_ms
+        self._delays.record(_ANY_LEADER, _LEADERS_HOST, delay_ms, now_ms)
 
     def write(self, pages: Pages) -> None:
         """Queue `pages` for the next swap. Only the leader may call this."""
@@ -192,16 +206,19 @@ class Election:
             self.head = head_of(request.pages)
             self._has_registered = True
             if self._writing is not None:
-                self._written(self._writing)
+                self._written(self._writing, now_ms)
 
     def _observe(self, head: HeadPage, now_ms: float) -> None:
         former = self.head
         self.head = head
         is_same = (head.leader, head.serial) == (former.leader, former.serial)
+        if not is_same and not self.leads and head.leader == former.leader:
+            # The renewal may have come right after the previous read.
+            self._record_renewal(self._same_head_ms + self.takeover_ms / POLLS_PER_TIMEOUT, now_ms)
         self._same_head_ms = min(self._same_head_ms, now_ms) if is_same else now_ms
         self._same_leader_ms = min(self._same_leader_ms, now_ms) if head.leader == former.leader else now_ms
         if self.leads and self._writing and self._shows_swap(head, self._writing):
-            self._written(self._writing)
+            self._written(self._writing, now_ms)
             return
         if self._still_leads(is_same_head=is_same):
             return
@@ -227,7 +244,9 @@ class Election:
         self._waiting = {}
         self.writes = self.durable
 
-    def _written(self, write: _Write) -> None:
+    def _written(self, write: _Write, now_ms: float) -> None:
+        if self.leads:
+            self._record_renewal(self._confirmed_ms, now_ms)
         self.leads = True
         self._writing = None
         self.durable = write.writes
@@ -272,12 +291,13 @@ class Election:
         """
         if self.head.leader in (0, self._boot):
             return True  # no other manager claims to lead
-        if self._requested_ms - self._same_head_ms >= self.takeover_ms:
+        margin_ms = self._margin_ms(self._requested_ms)
+        if self._requested_ms - self._same_head_ms >= self.takeover_ms + margin_ms:
             return True  # the leader has stopped renewing
         # The leader still renews, but most nodes may be unable to reach it.
         search_ends_ms = leaderless_ms + LEADERLESS_FRACTION * self.takeover_ms
         grace_ends_ms = self._same_leader_ms + NEW_LEADER_GRACE * self.takeover_ms
-        return self._requested_ms >= max(search_ends_ms, grace_ends_ms)
+        return self._requested_ms >= max(search_ends_ms, grace_ends_ms) + margin_ms
 
     def _swap(self, head: HeadPage, pages: Pages) -> Swap:
         assert self._version is not None

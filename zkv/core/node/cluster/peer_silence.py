@@ -20,10 +20,15 @@ class PeerSilence:
         """Peer -> when it last replied with a grant or an acknowledgement."""
         self._active_ms: dict[int, float] = {}
         """Peer -> when it last sent a batch or a lease request."""
+        self._checked_ms = float("-inf")
+        """When `silent_peers` was last called."""
 
     def silent_peers(self, state: NodeState, *, is_idle: bool) -> list[int]:
         """Return the backups that have stopped replying and the primaries that have stopped sending (SAFETY 32)."""
         horizon_ms = state.now_ms - state.settings.dead_ms
+        # If this node is slow, a peer that it has heard since the last call may seem silent again already.
+        heard_after_ms = min(horizon_ms, self._checked_ms)
+        self._checked_ms = state.now_ms
         silent = []
         for peer, since_ms in self._since_ms.items():
             member = state.map.members.get(peer)
@@ -35,8 +40,8 @@ class PeerSilence:
                 no_replies = state.peers.leases.waiting_since_ms(peer) < horizon_ms
                 no_requests = False
             else:
-                no_replies = peer in self._backups and self._replied_ms.get(peer, 0.0) < horizon_ms
-                no_requests = peer in self._primaries and self._active_ms.get(peer, 0.0) < horizon_ms
+                no_replies = peer in self._backups and self._replied_ms.get(peer, 0.0) < heard_after_ms
+                no_requests = peer in self._primaries and self._active_ms.get(peer, 0.0) < heard_after_ms
             if no_replies or no_requests:
                 silent.append(peer)
         return silent

@@ -146,6 +146,11 @@ class Awake(NamedTuple):
     """A node's reply to REST if clients are using the node."""
 
 
+@body_of(wire.WORKING, as_nil)
+class Working(NamedTuple):
+    """Takes the place of a node's heartbeat during a long step (SAFETY 31). It needs cluster version 9."""
+
+
 @body_of(wire.ACTIVE)
 class Active(Epochs):
     """Reports that the sender has activated these shards."""
@@ -197,7 +202,8 @@ class FilledAck(Filled):
 class Accuse(NamedTuple):
     """A peer report or client report: these members do not reply to the sender.
 
-    A node sends it with each heartbeat while peers have not answered for `dead_ms`.
+    A node sends it with each heartbeat while peers have not answered for `dead_ms`, and an empty one when they all
+    answer again.
     """
 
     boots: Numbers

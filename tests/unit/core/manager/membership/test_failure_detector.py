@@ -15,7 +15,7 @@ class Timeline:
 
     def __init__(self, nodes: int = 5) -> None:
         self.now_ms = 0.0
-        self.detector = FailureDetector(SETTINGS, 0.0)
+        self.detector = FailureDetector(SETTINGS, 0.0, lambda boot: "")
         self.up = list(range(1, nodes + 1))
         self.reported: set[int] = set()
         for boot in self.up:
