@@ -21,6 +21,7 @@ from tests.simulator.composition import PARTS
 from tests.simulator.required_counters import REQUIRED_COUNTERS, missing_counters
 from tests.simulator.seeds import run_seed, run_seeds
 from tests.simulator.variants.pause_run import PAUSE_COUNTERS
+from tests.simulator.variants.slow_run import SLOW_COUNTERS
 
 SEEDS = (*range(1, 18), 19, 21, 46, 47, 91, 98, 110, 1004, 1007, 1012, 1013)
 """Seeds that together cover `REQUIRED_COUNTERS`. If they no longer do, the test is slower because it runs extra seeds.
@@ -80,7 +81,7 @@ def counters_of(rules: Sequence[int]) -> list[str]:
 def test_default_variant_passes_with_full_coverage() -> None:
     of_parts = set(OTHER_RULES).union(*PART_RULES.values())
     rules = [rule for rule in RULE_COUNTERS if rule not in of_parts]
-    counters = run_until_covered(SEEDS, [*REQUIRED_COUNTERS, *PAUSE_COUNTERS, *counters_of(rules)])
+    counters = run_until_covered(SEEDS, [*REQUIRED_COUNTERS, *PAUSE_COUNTERS, *SLOW_COUNTERS, *counters_of(rules)])
     assert counters["operations"] > 500 * len(SEEDS)
     assert exercised_rules(counters) == rules
 

@@ -30,6 +30,7 @@ from tests.simulator.checks.write_ledger import WriteLedger
 from tests.simulator.direct import DirectNetwork
 from tests.simulator.disk import SimDisk, Volume
 from tests.simulator.faults.random_reconfig import RandomManager
+from tests.simulator.faults.slow_machine import SlowMachine
 from tests.simulator.network import Network, VirtualClock
 from tests.simulator.ports import Ports
 from tests.simulator.processes import (
@@ -107,6 +108,7 @@ class SimCluster:
         self.cluster = self.rng.randrange(2**32, 2**63)
         self.clock = VirtualClock()
         self.network = Network(self.clock, self.rng, self._deliver)
+        self.slow_machine = SlowMachine(self.clock, seed)
         self.history = History()
         self.separate_namespaces: set[str] = set()
         """The namespaces whose writers keep a history of their own."""

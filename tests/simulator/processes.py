@@ -20,6 +20,7 @@ from tests.simulator.direct_loop import DirectLoop, is_direct
 from tests.simulator.disk import SimDisk
 from tests.simulator.faults import forged_frames
 from tests.simulator.faults.random_reconfig import RandomManager
+from tests.simulator.faults.slow_machine import SlowMachine
 from tests.simulator.network import Network, VirtualClock
 from tests.simulator.wal_driver import READ_MS, DiskEnvironment, WalDriver
 from zkv.core import operations
@@ -67,6 +68,7 @@ class Environment(Protocol):
     clock_rates: tuple[float, float]
     network: Network
     counters: Counter[str]
+    slow_machine: SlowMachine
 
     def step_process(self, process: SimulatedProcess) -> None: ...
 
@@ -129,7 +131,11 @@ class SimulatedProcess:
         def wake() -> None:
             if self.alive and not self.paused and number == self._wakeups:
                 self._step_at_ms = float("inf")
-                self.sim.step_process(self)
+                machine = self.sim.slow_machine
+                if machine.gap_ms and (wait_ms := machine.wait_ms(self)):
+                    self.wake_in(wait_ms + STEP_DELAY_MS[0])
+                else:
+                    self.sim.step_process(self)
 
         self.sim.clock.at(when_ms, wake)
 

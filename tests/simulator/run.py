@@ -556,7 +556,7 @@ class SimRun:
         if isinstance(sim.network, ThrottledNetwork):
             sim.network.bytes_per_ms = inf
         sim.set_reconfig_rates(0.0, 0.0, 0.0)
-        sim.broadcast_lag_ms = sim.reply_loss = sim.work_ms = 0.0
+        sim.broadcast_lag_ms = sim.reply_loss = sim.work_ms = sim.slow_machine.gap_ms = 0.0
         sim.stop_rival()
         end_overload()
         sim.manager.crash_in_effects = False

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from tests.checkers.violations import Violation, kind_of
 from tests.mutations.catalog import REQUIRED_VARIANT, mutated
 from tests.simulator.composition import compose, selected_parts, with_added_parts
-from tests.simulator.variants import pause_run
+from tests.simulator.variants import pause_run, slow_run
 from zkv.runtime.system import die_with
 
 POLL_S: Final = 0.2
@@ -60,6 +60,8 @@ def run_seed(
             sim = compose(seed, parts).run()
             if not parts and seed % pause_run.SEED_INTERVAL == 1:
                 sim.counters.update(pause_run.PauseRun(seed).check())
+            if not parts and seed % slow_run.SEED_INTERVAL == 2:
+                sim.counters.update(slow_run.SlowRun(seed).check())
     except Exception as error:  # report the seed, whatever a core raises
         if mutation and not isinstance(error, AssertionError):
             raise RuntimeError(f"the mutation {mutation} is broken: seed {seed} raised an unexpected error") from error

@@ -7,6 +7,7 @@
 - `backups`: restores of the manager and of nodes from older copies.
 - `full_disks`: another program that fills and frees the disks of nodes.
 - `slow_disks`: disks that are slow, stall, or fail.
+- `slow_machine`: a machine on which every process waits long for the processor.
 - `planned_stops`: nodes that are asked to stop, and return.
 - `setting_changes`: an operator who changes `replicas` and `min_in_sync`.
 - `forged_frames`: frames from a client that pretends to be a member.

@@ -89,6 +89,7 @@ FAULTS: Final = (
     "frames delayed or dropped by a trigger",
     "connections broken",
     "slow links",
+    "slow machines",
     "node joins",
     "nodes drained",
     "partitioned backups removed",
@@ -146,6 +147,7 @@ class FaultInjector:
             (2, self._isolate),
             (1, self._reset),
             (1, self._slow),
+            (1, self._starve),
             (1, self._crash_manager),
             (1, self._pause_manager),
             (1, self._lose_manager_state),
@@ -483,6 +485,14 @@ class FaultInjector:
             self.sim.network.slow.pop((first, other), None)
 
         self.sim.clock.after(1.5 * self.sim.settings.lease_ms, restore)
+
+    def _starve(self) -> None:
+        """Make all processes slow for a while, so that grants arrive after their expiry."""
+        machine = self.sim.slow_machine
+        if not machine.gap_ms:
+            self.sim.counters["slow machines"] += 1
+            machine.gap_ms = self.rng.choice((0.2, 0.5, 1.0)) * self.sim.settings.lease_ms
+            self.sim.clock.after(4 * self._duration_ms(), lambda: setattr(machine, "gap_ms", 0.0))
 
     # --- The manager --------------------------------------------------------------------------------------------------
 
