@@ -60,8 +60,9 @@ RECHECK_THREADS: Final = 8
 GRACE_MS: Final = 2000.0
 """A thread abandons its own call if the call is still unfinished this long after its deadline."""
 MANY_CALLS_POLL_MS: Final = 1
-"""The leader's poll timeout while `MANY_CALLS` calls are in flight. New calls do not wake the leader then, because
-replies or this timeout wake it often enough.
+"""The leader's poll timeout while `MANY_CALLS` calls are in flight and replies keep arriving. New calls do not wake the
+leader then, because the replies or this timeout wake it often enough. After a poll that found nothing, the leader
+blocks as usual: on a busy machine, repeated polls would use up the time that the scheduler gives to the process.
 """
 STALE_MS: Final = 20.0
 """If the last step is older than this, the sockets are read before a new call is sent."""
@@ -178,6 +179,10 @@ class Connection(BaseConnection):
         """Threads that are waiting for pending calls."""
         self._polling = False
         """Whether the leader may be blocked in a poll."""
+        self._polls_briefly = False
+        """Whether that poll ends within `MANY_CALLS_POLL_MS`, so that a new call need not wake the leader."""
+        self._has_frames_arriving = False
+        """Whether the last poll that could wait found a frame."""
         self._in_step = False
         """Whether a step is in progress, during which the core may be inconsistent."""
         self._polled_ms = float("-inf")
@@ -378,17 +383,20 @@ class Connection(BaseConnection):
         """
         events = []
         if timeout_ms is not None:
+            self._polls_briefly = self._has_frames_arriving and len(self._waiters) >= self._many_calls
             self._polling = True
-            # From here on, a thread that adds a call to the inbox wakes the leader, unless MANY_CALLS are in flight.
+            # From here on, a thread that adds a call to the inbox wakes the leader, unless the poll is brief.
             # Calls that are already in the inbox would not wake it, so do not block if there are any.
             if self._inbox or timeout_ms <= 0 or self.links.direct.changes:
                 wait_ms = 0
             else:
                 wait_ms = int(timeout_ms) + 1
-            if len(self._waiters) >= self._many_calls:
+            if self._polls_briefly:
                 wait_ms = min(wait_ms, MANY_CALLS_POLL_MS)
             events = self.links.poller.poll(wait_ms)
             self._polling = False
+            if events or wait_ms:
+                self._has_frames_arriving = bool(events)
             if self.links.poller.is_inherited:
                 return  # a signal handler has forked
         self._in_step = True
@@ -492,7 +500,7 @@ class Connection(BaseConnection):
     def _sleep(self, waiter: _Waiter) -> None:
         """Sleep until the results arrive or the leader hands over, or it is time to check for a lost wakeup."""
         self._check_usable(waiter)
-        if self._polling and waiter.needs_submit and len(self._waiters) < self._many_calls:
+        if self._polling and waiter.needs_submit and not self._polls_briefly:
             self._wake_leader()
         left_ms = waiter.deadline_ms - now_ms()
         sleepers = len(self._waiters) + len(self._watchers) if self.for_waits else 0

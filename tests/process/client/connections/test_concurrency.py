@@ -532,6 +532,21 @@ def test_busy_async_client_does_not_starve_other_tasks(runner: asyncio.Runner, c
     runner.run(main())
 
 
+def test_leader_of_many_unanswered_calls_blocks_instead_of_polling_briefly(cluster: LocalCluster) -> None:
+    threads = 8
+    with cluster.client(timeout_s=WAIT_S, sticky=True) as kv, ThreadPoolExecutor(threads) as pool:
+        primary = kv.put("key", 0).server
+        connection = kv._connection
+        cluster.pause(primary)
+        try:
+            calls = [pool.submit(kv.incr, "key") for _ in range(threads)]
+            eventually(lambda: len(connection._waiters) == threads, "all calls are in flight")
+            eventually(lambda: connection._polling and not connection._polls_briefly, "the leader blocks")
+        finally:
+            cluster.resume(primary)
+        assert sorted(call.result() for call in calls) == list(range(1, threads + 1))
+
+
 @pytest.mark.parametrize(
     ("name", "arguments", "expected"), [("get", ("key",), "7"), ("put", ("key", 7), "Unavailable")]
 )
