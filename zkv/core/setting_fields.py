@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import MISSING, field, fields
+from functools import cache
 from typing import Any, Final, NamedTuple
 
 from zkv.errors import SettingError
@@ -91,8 +92,13 @@ def setting(
     return field(default=default, metadata=metadata)
 
 
-def settings_of(cls: type) -> Iterator[Setting]:
-    """Yield the settings of the dataclass `cls` in order, skipping fields without metadata."""
+@cache
+def settings_of(cls: type) -> tuple[Setting, ...]:
+    """Return the settings of the dataclass `cls` in order, skipping fields without metadata."""
+    return tuple(_read_settings(cls))
+
+
+def _read_settings(cls: type) -> Iterator[Setting]:
     for entry in fields(cls):
         meta = entry.metadata
         if "help" not in meta:
@@ -115,5 +121,6 @@ def settings_of(cls: type) -> Iterator[Setting]:
 
 def check_bounds(config: object) -> None:
     """Raise SettingError unless every setting of a dataclass instance has a valid value."""
-    for entry in settings_of(type(config)):
+    cls: type = type(config)
+    for entry in settings_of(cls):
         entry.check(getattr(config, entry.name))

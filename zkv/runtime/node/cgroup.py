@@ -62,20 +62,20 @@ class Cgroup:
         for directory, files in self._levels:
             limits = [_number(_read(directory / name)) for name in files.limits]
             if files is _V1:
-                limits.append(_statistics(directory).get(_V1_INHERITED_LIMIT))
+                limits += _statistics(directory, (_V1_INHERITED_LIMIT,))
             lowest = min((limit for limit in limits if limit is not None), default=_UNLIMITED_BYTES)
             if lowest < _UNLIMITED_BYTES:
                 yield lowest, directory, files
 
 
-def _statistics(directory: Path) -> dict[str, int | None]:
-    lines = (line.partition(" ") for line in _read(directory / "memory.stat").splitlines())
-    return {name: _number(value) for name, _, value in lines}
+def _statistics(directory: Path, names: tuple[str, ...]) -> list[int]:
+    """Return the numbers on those lines of memory.stat that have one of `names`."""
+    pattern = rf"^(?:{'|'.join(names)}) ([0-9]{{1,20}})\s*$"
+    return [int(number) for number in re.findall(pattern, _read(directory / "memory.stat"), re.MULTILINE)]
 
 
 def _used_bytes(directory: Path, files: _Files) -> int:
-    statistics = _statistics(directory)
-    cache = sum(statistics.get(name) or 0 for name in files.cache)
+    cache = sum(_statistics(directory, files.cache))
     if files is _V1:
         cache += _number(_read(directory / _V1_KERNEL_USAGE)) or 0
     return max(0, (_number(_read(directory / files.usage)) or 0) - cache)

@@ -25,8 +25,10 @@ class HandshakeDeadlines:
         self._close_if_unfinished = close_if_unfinished
         self._limit_ms = HANDSHAKE_MAX_MS
         self._accepted_ms: OrderedDict[int, float] = OrderedDict()
-        """By descriptor, oldest first. The times are those of `_unstarved_ms`."""
+        """By descriptor, oldest first. The times are on a clock that stands still while this process is starved."""
         self._starvation = Starvation(lambda: [os.getpid()])
+        self._starved_ms = 0.0
+        """The starvation when it was last measured."""
 
     def use_timers(self, settings: ClusterSettings) -> None:
         """Apply the cluster's timers, also to the handshakes that have begun."""
@@ -34,16 +36,22 @@ class HandshakeDeadlines:
 
     def begin(self, descriptor: int, now_ms: float) -> None:
         """Record a new connection, which replaces any earlier one with that descriptor."""
-        self._accepted_ms[descriptor] = self._unstarved_ms(now_ms)
+        self._measure_starvation()
+        self._accepted_ms[descriptor] = now_ms - self._starved_ms
         self._accepted_ms.move_to_end(descriptor)
 
     def expire(self, now_ms: float, most: int) -> None:
         """Check up to `most` connections whose time is over."""
-        for _ in range(min(most, len(self._accepted_ms))):
-            if self._unstarved_ms(now_ms) - next(iter(self._accepted_ms.values())) < self._limit_ms:
+        if self._is_oldest_overdue(now_ms):  # a measurement reads a file for each thread, and can only add time
+            self._measure_starvation()
+        for _ in range(most):
+            if not self._is_oldest_overdue(now_ms):
                 return
             self._close_if_unfinished(self._accepted_ms.popitem(last=False)[0])
 
-    def _unstarved_ms(self, now_ms: float) -> float:
-        """Return the time on a clock that stands still while this process waits for a processor."""
-        return now_ms - 1000 * self._starvation.longest_s()
+    def _is_oldest_overdue(self, now_ms: float) -> bool:
+        oldest_ms = next(iter(self._accepted_ms.values()), None)
+        return oldest_ms is not None and now_ms - self._starved_ms - oldest_ms >= self._limit_ms
+
+    def _measure_starvation(self) -> None:
+        self._starved_ms = 1000 * self._starvation.longest_s()

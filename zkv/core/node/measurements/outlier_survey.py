@@ -97,7 +97,7 @@ def _busy_shards(context: NodeContext, traffic: Traffic) -> dict[int, int]:
     stride = max(1, ceil(len(samples) / EXAMINED_SAMPLES))
     shards = context.map.shards
     counts: Counter[int] = Counter()
-    if not shards:  # this node has no map yet
+    if len(shards) < 2:  # this node has no map yet, or there is no shard to compare with
         return {}
     for first in range(0, len(samples) - stride + 1, stride):
         key, op, weight = samples[first + xxh3_64_intdigest(b"", first) % stride]  # a workload may have this period
