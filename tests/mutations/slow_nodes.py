@@ -6,6 +6,7 @@ from math import inf
 
 from tests.mutations.registry import mutation
 from tests.simulator.patch import Patch
+from zkv.core.manager import pace
 from zkv.core.manager.membership import delays
 from zkv.core.manager.membership.client_reports import ClientReports
 from zkv.core.manager.membership.delays import RecentDelays
@@ -87,3 +88,27 @@ def rule_31_clients_report_a_long_step(patch: Patch) -> None:
 def rule_31_endless_step_counts_as_work(patch: Patch) -> None:
     """A node whose loop never ends a step keeps its shards for ever."""
     patch.set(WorkingNotices, "_is_stuck", lambda self, cpu_ms: False)
+
+
+@mutation
+def rule_31_periodic_work_never_slows_down(patch: Patch) -> None:
+    """Heartbeats and lease renewals keep their usual intervals on an overloaded machine."""
+    patch.set(pace, "SLOWDOWN", 1)
+
+
+@mutation
+def rule_31_one_late_beacon_slows_down(patch: Patch) -> None:
+    """One pause of the manager delays the next failover."""
+    patch.set(pace, "LATE_BEACONS", 1)
+
+
+@mutation
+def rule_31_slowdown_never_ends(patch: Patch) -> None:
+    """Failovers stay slow after the machine has become quiet."""
+    patch.set(pace.Pace, "slowdown", lambda self, heartbeat_ms: pace.SLOWDOWN if self._calm_since_ms else 1)
+
+
+@mutation
+def rule_31_slowdown_counts_as_silence(patch: Patch) -> None:
+    """The awake clock keeps its rate while the nodes send fewer heartbeats."""
+    patch.set(FailureDetector, "_awake_gap_ms", lambda self, now_ms: now_ms - self._now_ms)

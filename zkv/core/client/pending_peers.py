@@ -44,6 +44,7 @@ class PendingPeers:
         "denial",
         "probe_after_ms",
         "probes_per_step",
+        "slowdown",
         "to_probe",
     )
 
@@ -58,6 +59,8 @@ class PendingPeers:
         """A runtime whose probes block raises this."""
         self.probes_per_step: int | None = None
         """A runtime whose probes block limits this, because deadlines and replies are handled only between steps."""
+        self.slowdown = 1
+        """The slowdown of the cluster. A probe costs its peer a handshake, so a slow cluster gets few of them."""
         self.to_probe: list[int] = []
         """Peers that the runtime must probe now."""
         self._probe_ms: dict[int, float] = {}
@@ -69,7 +72,8 @@ class PendingPeers:
         """Record that a peer was sent a request to which it should reply immediately."""
         if peer not in self.awaited:
             self.awaited[peer] = now_ms
-            self._probe_ms[peer] = now_ms if peer in self._suspects else now_ms + self.probe_after_ms
+            wait_ms = self.probe_after_ms + (self.slowdown - 1) * PROBE_INTERVAL_MS
+            self._probe_ms[peer] = now_ms if peer in self._suspects else now_ms + wait_ms
 
     def on_disconnect(self, peer: int, now_ms: float) -> None:
         """Schedule an immediate probe of a peer whose connection broke."""
@@ -117,7 +121,7 @@ class PendingPeers:
             due = sorted(due, key=self._probe_ms.__getitem__)[: self.probes_per_step]
         for peer in due:
             self.to_probe.append(peer)
-            self._probe_ms[peer] = now_ms + PROBE_INTERVAL_MS
+            self._probe_ms[peer] = now_ms + self.slowdown * PROBE_INTERVAL_MS
 
     def reset(self) -> None:
         """Forget which peers owe a reply, after all calls have failed."""

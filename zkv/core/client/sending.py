@@ -14,7 +14,7 @@ from zkv.core.client.attempts import BatchAttempt, BatchKind
 from zkv.core.client.direct import DirectRequests, may_send_direct, repeat_time_ms, suits_direct
 from zkv.core.client.failure_outcome import state_of
 from zkv.core.client.links import DirectRequest, Link
-from zkv.core.client.liveness import HELLO_MS, Liveness
+from zkv.core.client.liveness import Liveness
 from zkv.core.client.routing import Router
 from zkv.core.client.timeouts import Timeouts, direct_wait_ms, held_ms, large_timeout_ms
 from zkv.core.columns import picker
@@ -117,9 +117,9 @@ class Sender:
             return
         if link.broken:
             state.tick_due = True
-            if state.now_ms - link.hello_ms >= HELLO_MS:
+            if state.now_ms - link.hello_ms >= self.liveness.hello_ms:
                 if self.liveness.may_be_replaced(link):
-                    self.liveness.pull_map()
+                    self.liveness.check_map()
                 self.liveness.ping(boot, link)
             return
         # Send small calls first, because large ones would keep the window full.

@@ -83,7 +83,7 @@ class Timeouts:
         attempt.offset_ms = link.offset_ms
         timeout_ms = REPLICA_ATTEMPT_MS if attempt.op in operations.REPLICA_READS else ATTEMPT_MS
         timeout_ms = min(timeout_ms * 2 ** min(attempt.number - 1, 8), ATTEMPT_MAX_MS)
-        attempt.timeout_ms = timeout_ms + link.round_trip.bound_ms
+        attempt.timeout_ms = state.slowdown * timeout_ms + link.round_trip.bound_ms
         state.due_ms = min(state.due_ms, sent_ms + attempt.timeout_ms)
         link.in_flight[request] = attempt
         link.last_request = request
@@ -139,7 +139,7 @@ class Timeouts:
             if not (has_calls and link.broken):
                 continue
             if link.waiting or link.pinged_ms is not None:
-                due_ms.append(link.hello_ms + HELLO_MS)
+                due_ms.append(link.hello_ms + self.liveness.hello_ms)
             if link.pinged_ms is not None:
                 silent_ms = self.liveness.silent_ms(link, REPLICA_ATTEMPT_MS)
                 if now_ms < silent_ms:
@@ -182,7 +182,7 @@ class Timeouts:
             if lost:
                 self.abandon_attempts(boot, lost)
             else:
-                self.liveness.pull_map()  # the node may be gone instead of slow
+                self.liveness.check_map()  # the node may be gone instead of slow
 
     def _extend(self, attempt: BatchAttempt) -> bool:
         """Extend the timeout of an attempt if other replies have recently taken as long. Return whether they have.
@@ -221,7 +221,7 @@ class Timeouts:
             if attempt.batch.any_replica:  # count the timeout as its latency, so that reads prefer other replicas
                 link.record_latency(attempt.timeout_ms)
             self._retries.reschedule(attempt, self.state.now_ms, is_free=False)
-        self.liveness.pull_map()
+        self.liveness.check_map()
         self.liveness.ping(boot, link)  # a reply may wait for a commit, but a HELLO is answered at once
 
     def withdraw_large_writes(self, call: Call) -> None:

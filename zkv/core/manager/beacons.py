@@ -1,13 +1,14 @@
 """Time the manager's periodic work: the beacons that it publishes, and the ticks in which it runs periodic tasks.
 
 A beacon tells the nodes that the manager is alive and which map version is current. Beacons and ticks normally occur
-once per heartbeat interval, and less often in idle mode.
+once per heartbeat interval, and less often in idle mode or on an overloaded machine (see `pace`).
 """
 
 from __future__ import annotations
 
 from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.idle_mode import IDLE_TICK_MS
+from zkv.core.manager.pace import SLOWDOWN_VERSION, Pace
 from zkv.core.protocol.messages import Beacon, Rest
 
 
@@ -20,6 +21,7 @@ class Beacons:
         self.due_ms = state.now_ms
         """When the next beacon is due."""
         self._tick_ms = state.now_ms
+        self._pace = Pace()
 
     @property
     def is_tick_due(self) -> bool:
@@ -40,12 +42,16 @@ class Beacons:
         idle = state.idle_mode
         roster = state.roster
         now_ms = state.now_ms
-        is_disturbed = changed or roster.is_unstable
+        if now_ms >= self.due_ms:
+            self._pace.record_beacon(now_ms - self.due_ms, now_ms)
+        slowdown = self._slowdown()
+        # A slowdown replaces idle mode, because each proposal of that mode would wake all nodes of an active cluster.
+        is_disturbed = changed or roster.is_unstable or slowdown > 1
         if is_disturbed or (is_tick and state.is_busy()):
             idle.record_activity(now_ms)
         has_switched = idle.update(now_ms)
         if is_tick:
-            tick_interval_ms = IDLE_TICK_MS if idle.is_idle else idle.beacon_interval_ms
+            tick_interval_ms = IDLE_TICK_MS if idle.is_idle else slowdown * idle.beacon_interval_ms
             self._tick_ms = now_ms + tick_interval_ms
         elif has_switched:
             self._tick_ms = now_ms  # run the periodic tasks in the next step
@@ -57,8 +63,15 @@ class Beacons:
         if now_ms < self.due_ms and not is_urgent:
             return None
         idle.set_reply_time(roster.reply_time_ms)
-        self.due_ms = now_ms + idle.beacon_interval_ms
-        roster.on_beacon(idle.beacon_interval_ms, now_ms, idle=idle.is_idle)
+        self.due_ms = now_ms + slowdown * idle.beacon_interval_ms
+        roster.on_beacon(idle.beacon_interval_ms, now_ms, idle=idle.is_idle, slowdown=slowdown)
         if idle.is_idle:
             return Rest(self._boot, idle.idle_period_ms)
-        return Beacon(self._boot, state.users.table.digest or None)
+        return Beacon(self._boot, state.users.table.digest or None, slowdown if slowdown > 1 else None)
+
+    def _slowdown(self) -> int:
+        """Return the slowdown to announce."""
+        state = self._state
+        if state.cluster_version < SLOWDOWN_VERSION:
+            return 1
+        return self._pace.slowdown(state.settings.heartbeat_ms)

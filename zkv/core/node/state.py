@@ -51,6 +51,8 @@ class NodeState(NodeContext):
         """The highest version that a manager of this cluster has told this node or an earlier process with its WAL."""
         self.is_stopping = False
         """Whether the process has been asked to stop, and is handing over its shards (SAFETY 72)."""
+        self.slowdown = 1
+        """The factor by which the manager has asked to multiply the intervals of periodic work (see `manager.pace`)."""
         self.timer = TickTimer()
         self.stats = NodeStats()
         self.client_load = ClientLoad(self)

@@ -35,11 +35,11 @@ class LoadMeter:
         self._cgroup = Cgroup()
         self._measure_memory(0)
 
-    def before_wait(self, now_ms: float) -> Load:
-        """Record that a wait starts now, and return the latest measurements."""
+    def before_wait(self, now_ms: float, slowdown: int = 1) -> Load:
+        """Record that a wait starts now, and return the latest measurements. `slowdown` lengthens their interval."""
         self._slept_from_ms = now_ms
         elapsed_ms = now_ms - self._since_ms
-        if elapsed_ms >= INTERVAL_MS:
+        if elapsed_ms >= slowdown * INTERVAL_MS:
             busy = max(0.0, 1 - self._slept_ms / elapsed_ms)
             if busy < IDLE and elapsed_ms < IDLE_INTERVAL_MS:
                 return self._load

@@ -66,9 +66,11 @@ class SidePorts:
             self._links.subscribe(link.map_endpoint)
             connecting[MAP_PORT] = link.map_endpoint, link.subscription
 
-    def send_heartbeat(self, frame: bytes, settings: ClusterSettings, cluster_version: int, now_ms: float) -> None:
+    def send_heartbeat(
+        self, frame: bytes, settings: ClusterSettings, cluster_version: int, slowdown: int, now_ms: float
+    ) -> None:
         """Send a heartbeat on a connection that works, if there is one, and report the ports that have none."""
-        self._working_notices.on_heartbeat(frame, settings, cluster_version, now_ms, _cpu_ms())
+        self._working_notices.on_heartbeat(frame, settings, cluster_version, now_ms, _cpu_ms(), slowdown)
         self._links.find_leader(frame)
         unconnected = self._find_unconnected(now_ms - manager_silence_ms(settings))
         if HEARTBEAT_PORT in unconnected:

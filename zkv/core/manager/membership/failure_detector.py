@@ -36,7 +36,9 @@ class FailureDetector:
         self._delays = RecentDelays(settings.dead_ms)
         self.set_timers(settings)
         self.beacon_interval_ms: float = settings.heartbeat_ms
-        """The current beacon interval. The manager steps at least this often."""
+        """The current beacon interval on the awake clock. The manager steps at least this often."""
+        self.slowdown = 1
+        """The slowdown in the last beacon (see `pace`). The awake clock runs slower by this factor."""
         self._now_ms = now_ms
         self._paused = False
         self.beacon_sent_ms: float | None = None
@@ -78,7 +80,7 @@ class FailureDetector:
         mean that the host is so busy that this is its usual rate. Each of them then counts as one heartbeat interval,
         because otherwise a failure would never be detected.
         """
-        gap = now_ms - self._now_ms
+        gap = self._awake_gap_ms(now_ms)
         self._now_ms = now_ms
         if self._is_pause(gap):
             if self._paused:
@@ -87,6 +89,10 @@ class FailureDetector:
         else:
             self.awake_ms += max(0.0, gap)
             self._paused = False
+
+    def _awake_gap_ms(self, now_ms: float) -> float:
+        """Return the time since the last step, at the current rate of the awake clock."""
+        return (now_ms - self._now_ms) / self.slowdown
 
     def _is_pause(self, gap_ms: float) -> bool:
         """Return whether the manager was paused between two steps that are `gap_ms` apart (SAFETY 31)."""

@@ -211,15 +211,16 @@ class Roster:
         """Whether a member that is up is suspected or on probation."""
         return bool(self._suspected or self._probation_ms)
 
-    def on_beacon(self, interval_ms: float, now_ms: float, *, idle: bool) -> None:
-        """Record that a beacon is sent, and that the next follows in `interval_ms`. If `idle`, heartbeats are sent only
-        in reply to beacons.
+    def on_beacon(self, interval_ms: float, now_ms: float, *, idle: bool, slowdown: int) -> None:
+        """Record that a beacon is sent, and that the next follows in `slowdown * interval_ms`. If `idle`, heartbeats
+        are sent only in reply to beacons.
         """
         up = [boot for boot, member in self.members.items() if member.state == UP]
         self._detector.on_beacon(interval_ms, up, idle=idle)
+        self._detector.slowdown = slowdown
         # The wait counts as reply time, and `IdleMode` allows a heartbeat interval for that in any case.
         self.collect_ms = now_ms + self._settings.heartbeat_ms / 2 if idle else None
-        self._alarm_ms = now_ms + self._detector.next_timeout_ms(up)
+        self._alarm_ms = now_ms + slowdown * self._detector.next_timeout_ms(up)
 
     @property
     def all_replied(self) -> bool:

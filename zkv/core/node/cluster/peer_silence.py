@@ -25,7 +25,7 @@ class PeerSilence:
 
     def silent_peers(self, state: NodeState, *, is_idle: bool) -> list[int]:
         """Return the backups that have stopped replying and the primaries that have stopped sending (SAFETY 32)."""
-        horizon_ms = state.now_ms - state.settings.dead_ms
+        horizon_ms = state.now_ms - state.slowdown * state.settings.dead_ms
         # If this node is slow, a peer that it has heard since the last call may seem silent again already.
         heard_after_ms = min(horizon_ms, self._checked_ms)
         self._checked_ms = state.now_ms

@@ -34,14 +34,20 @@ class WorkingNotices:
         self._cpu_limit_ms = 0.0
 
     def on_heartbeat(
-        self, frame: bytes, settings: ClusterSettings, cluster_version: int, now_ms: float, cpu_ms: float
+        self,
+        frame: bytes,
+        settings: ClusterSettings,
+        cluster_version: int,
+        now_ms: float,
+        cpu_ms: float,
+        slowdown: int = 1,
     ) -> None:
         """Record that the runtime is sending a heartbeat. `cpu_ms` is the processor time that the process has used."""
         self._due_ms = inf
         if cluster_version < WORKING_VERSION:
             return
         self._heartbeat = frame
-        self._interval_ms = OVERDUE_FACTOR * settings.heartbeat_ms
+        self._interval_ms = OVERDUE_FACTOR * slowdown * settings.heartbeat_ms
         self._cpu_limit_ms = cpu_ms + CPU_LIMIT_FACTOR * settings.dead_ms
         self._due_ms = now_ms + self._interval_ms
 

@@ -56,8 +56,10 @@ class HeldReplies:
         if may_send and reply not in self.early:
             self.unconfirmed.pop(reply, None)
             self.state.outbox.send_reply(reply)
-        else:
+        elif reply not in self.unconfirmed:
             self.unconfirmed[reply] = None  # `retry_unconfirmed` tries again after a grant, a commit or a map change
+            if self.state.slowdown > 1:  # no grant may have been requested
+                self.state.timer.request()
 
     def hold_until_logged(self, reply: PendingReply) -> None:
         """Make an early acknowledgement, which waits for no commit, wait for this node's WAL (SAFETY 34)."""

@@ -21,18 +21,20 @@ from zkv.core.protocol.codegen import (
     as_map,
     as_nil,
     as_single_field,
-    with_optional_last,
+    with_optional_fields,
 )
 from zkv.core.protocol.messages.encoding import MAX_COUNT, Count, Epochs, Id, ShortText, body_of
 
 
-@body_of(wire.BEACON, with_optional_last)
+@body_of(wire.BEACON, partial(with_optional_fields, count=2))
 class Beacon(NamedTuple):
     """The manager's heartbeat."""
 
     manager_boot: Number
     users: Number | None = None
     """The digest of the table of users, once that has been changed."""
+    slowdown: Count | None = None
+    """The factor by which nodes multiply the intervals of their periodic work, if it exceeds 1."""
 
 
 @body_of(wire.REST)
