@@ -37,6 +37,7 @@ USED: Final = (
     "workers",
     "contention",
     "failover",
+    "busy_machine",
     "planned_changes",
     "replicas",
     "maintenance",
@@ -462,6 +463,20 @@ def failover() -> str:
     return table(["fault", "trials", "median, ms", "longest, ms", "writes acknowledged", "writes lost"], rows)
 
 
+def busy_machine() -> str:
+    lines = {(line["call"], line["spinners"], line["store"]): line for line in lines_of("busy_machine")}
+    rows = []
+    for call, spinners in dict.fromkeys(name[:2] for name in lines):
+        ours = [lines[call, spinners, store] for store in ("zkv", "1,024 shards")]
+        etcd = lines.get((call, spinners, "etcd"))
+        rates = [number(line["per_s"]) for line in ours]
+        rates.append(number(etcd["per_s"]) if etcd else "")
+        longest = number(max(line["longest_s"] for line in ours))
+        rows.append((COMPARED[call], spinners, *rates, longest, sum(line["failed"] for line in ours)))
+    head = ["call", "spinning processes", "zkv", "with 1,024 shards", "etcd", "zkv's longest call, s", "failed in zkv"]
+    return table(head, rows)
+
+
 def planned_changes() -> str:
     lines = recorded("planned_changes")
     rows = []
@@ -676,6 +691,7 @@ def page() -> str:
         contention,
         overload,
         failover,
+        busy_machine,
         planned_changes,
         replicas,
         maintenance,
