@@ -11,7 +11,7 @@ import signal
 from contextlib import contextmanager
 
 import zkv
-from tests.process.support import STEADY, WAIT_S
+from tests.process.support import WAIT_S
 
 LIMIT_S = 60
 """The timeout for the examples of one docstring. Only a hang reaches it."""
@@ -49,7 +49,7 @@ def hangs_are_errors():
 def failures(docstrings):
     """Run the examples of docstrings that are given by name. Return doctest's report, which is empty if they pass."""
     report = []
-    with zkv.LocalCluster(nodes=3, replicas=2, shards=16, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+    with zkv.LocalCluster(nodes=3, replicas=2, shards=16) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         for name, text in docstrings.items():
             with hangs_are_errors():
                 for prefix in ("", b""):

@@ -89,7 +89,7 @@ def measure(server: str, users: int, requests: int) -> dict[str, Any]:
                 break  # the user's counters are unknown now
         return outcomes
 
-    with LocalCluster(nodes=3, shards=16, dead_ms=20_000) as cluster, Children() as children:
+    with LocalCluster(nodes=3, shards=16) as cluster, Children() as children:
         environment = ["env", f"WEBSERVERS_MANAGER={cluster.manager}", f"HOME={children.directory}"]
         children.start_listening(server, [*environment, *command_of(server, port)], port)
         with ThreadPoolExecutor(users) as pool:

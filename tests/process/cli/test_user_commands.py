@@ -262,7 +262,7 @@ def test_changes_name_the_node_that_has_not_confirmed(cluster, monkeypatch):
 
 
 def test_cluster_without_a_secret_has_no_users():
-    with LocalCluster(1, shards=4, **STEADY) as cluster:
+    with LocalCluster(1, shards=4) as cluster:
         refusal(cluster, "admin user add shop --output shop.secret", 2)
     assert not Path("shop.secret").exists()
 

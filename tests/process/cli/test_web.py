@@ -281,7 +281,7 @@ def test_drill_checks_preconditions_and_loses_no_writes() -> None:
 
 
 def test_canary_detects_lost_duplicated_and_missing_writes() -> None:
-    with LocalCluster(1, 1, shards=4, **STEADY) as cluster, cluster.client() as kv:
+    with LocalCluster(1, 1, shards=4) as cluster, cluster.client() as kv:
         assert "server1" in refused_drill("--yes", ZKV_RUN_DIR=str(cluster.run_dir))
         canary = Canary(kv, 60)
         for key, by in zip(kv.keys(PREFIX), (-3, 2), strict=True):

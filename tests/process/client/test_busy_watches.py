@@ -35,7 +35,7 @@ with zkv.Client(sys.argv[1], timeout_s=60) as kv:
 
 
 def test_child_that_closes_an_inherited_watch_leaves_it_to_the_parent():
-    with LocalCluster(nodes=1, shards=1, history_bytes=2**20, **STEADY) as cluster:
+    with LocalCluster(nodes=1, shards=1, history_bytes=2**20) as cluster:
         printed = subprocess.check_output([sys.executable, "-c", FORKING, cluster.manager], timeout=4 * WAIT_S)
     assert printed.split() == [b"1", b"2"]
 

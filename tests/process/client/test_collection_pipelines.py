@@ -4,7 +4,6 @@ from contextlib import nullcontext
 
 import pytest
 
-from tests.process.support import STEADY
 from zkv import ConditionFailed, LocalCluster, OutOfMemory, TooLarge, UsageError, WrongType
 from zkv.core.protocol.collections import MAX_ITEMS, PAGE_BYTES
 from zkv.core.protocol.steps import SERIES_OPS
@@ -140,7 +139,7 @@ def test_invalid_call_is_refused_when_it_is_queued(kv):
 
 @pytest.mark.extended
 def test_full_node_refuses_only_the_calls_of_a_series_that_need_memory():
-    with LocalCluster(1, shards=1, memory_limit="1MiB", **STEADY) as cluster, cluster.client(timeout_s=30) as kv:
+    with LocalCluster(1, shards=1, memory_limit="1MiB") as cluster, cluster.client(timeout_s=30) as kv:
         p = kv.pipeline(return_exceptions=True)
         items = p.deque("d")
         items.append("a"), items.append(bytes(1_000_000)), items.append("b"), items.popleft()
@@ -149,7 +148,7 @@ def test_full_node_refuses_only_the_calls_of_a_series_that_need_memory():
 
 @pytest.mark.extended
 def test_items_of_a_cancelled_pop_are_put_back_although_other_writes_have_taken_their_room():
-    with LocalCluster(1, shards=1, memory_limit="1MiB", **STEADY) as cluster, cluster.client(timeout_s=30) as kv:
+    with LocalCluster(1, shards=1, memory_limit="1MiB") as cluster, cluster.client(timeout_s=30) as kv:
         items, item = kv.deque("d"), bytes(100_000)
         stored = kv.mput(dict.fromkeys(map(str, range(20)), item), return_exceptions=True)
         assert isinstance(stored[-1], OutOfMemory)

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.process.support import BRIEFLY_STEADY, STEADY, eventually
+from tests.process.support import BRIEFLY_STEADY, eventually
 from zkv import AsyncClient, CollectionInfo, LocalCluster, OutOfMemory, TooLarge, UsageError, WrongType
 from zkv.core.limits import TRANSACTION_BYTES
 from zkv.core.protocol.collections import MAX_ITEMS
@@ -144,7 +144,7 @@ def test_members_survive_failover_and_restart_and_leave_no_garbage(tmp_path):
 @pytest.mark.parametrize("policy", [{"eviction": "none"}, {"eviction": "lru"}, {"overflow": "disk"}], ids=str)
 def test_collections_obey_the_memory_limit(tmp_path, policy):
     fields = dict.fromkeys(range(10), bytes(4000))
-    with LocalCluster(1, shards=2, data_dir=tmp_path, memory_limit="1MiB", **policy, **STEADY) as cluster:
+    with LocalCluster(1, shards=2, data_dir=tmp_path, memory_limit="1MiB", **policy) as cluster:
         kv, stored = cluster.client(timeout_s=30), 0
         with kv:
             try:

@@ -4,7 +4,6 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.process.support import STEADY
 from zkv import LocalCluster, TooLarge, UsageError
 
 pytestmark = pytest.mark.every_commit
@@ -49,7 +48,7 @@ CALLS = {
 
 @pytest.fixture(scope="module")
 def cluster(nothing_is_left):
-    with LocalCluster(1, shards=4, key_limit_bytes=256, value_limit_bytes=100_000, **STEADY) as cluster:
+    with LocalCluster(1, shards=4, key_limit_bytes=256, value_limit_bytes=100_000) as cluster:
         yield cluster
 
 

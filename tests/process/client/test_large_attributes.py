@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.process.support import STEADY, WAIT_S
+from tests.process.support import WAIT_S
 from zkv import AsyncClient, LocalCluster, TooLarge
 from zkv.values import TYPED
 
@@ -31,7 +31,7 @@ def attribute_sizes(reports):
 
 @pytest.fixture(scope="module")
 def cluster(nothing_is_left):
-    with LocalCluster(1, shards=4, value_limit_bytes=LIMIT_BYTES, **STEADY) as cluster:
+    with LocalCluster(1, shards=4, value_limit_bytes=LIMIT_BYTES) as cluster:
         yield cluster
 
 

@@ -180,7 +180,7 @@ def test_dump_moves_a_gateways_data_out_of_braces_and_back_across_clusters(clust
     with cluster.client(namespace="{redis}", timeout_s=WAIT_S) as kv:
         fill(kv)
         expected = contents(kv)
-        with LocalCluster(nodes=1, shards=7, gateway=True, **STEADY) as other:
+        with LocalCluster(nodes=1, shards=7, gateway=True) as other:
             move(cluster, other, tmp_path / "out.zkv", ("{redis}", "redis"), ("{redis}.1", "redis.1"))
             with other.client(namespace="redis", timeout_s=WAIT_S) as spread:
                 assert contents(spread) == expected

@@ -49,7 +49,7 @@ def test_ping_fails_if_shards_have_too_few_replicas_for_a_write():
 
 
 def test_ping_needs_the_secret_of_a_user_of_the_namespace():
-    with LocalCluster(1, shards=16, secure=True, **STEADY) as cluster:
+    with LocalCluster(1, shards=16, secure=True) as cluster:
         secret = cluster.add_user("auditor", read="shop")
         with Client(cluster.manager, 30, namespace="shop", secret=secret) as kv:
             assert kv.ping()

@@ -491,7 +491,7 @@ def test_interrupted_load_can_be_repeated(cluster: LocalCluster, kv: Client, tmp
 def test_load_into_full_cluster_reports_lack_of_memory(tmp_path: Path) -> None:
     keys = [f"key {number}" for number in range(4000)]
     file = write_dump(tmp_path / "file", keys=keys, values=[bytes(1000)] * 4000)
-    with LocalCluster(nodes=1, replicas=1, shards=SHARDS, memory_limit="2MiB", **STEADY) as small_cluster:
+    with LocalCluster(nodes=1, replicas=1, shards=SHARDS, memory_limit="2MiB") as small_cluster:
         assert "--memory-limit" in run_failing(3, "load", str(file), "--manager", small_cluster.manager)
 
 

@@ -12,7 +12,7 @@ from math import inf
 import pytest
 
 from tests.process.dump import ledger
-from tests.process.support import STEADY, WAIT_S, command, eventually, succeed
+from tests.process.support import WAIT_S, command, eventually, succeed
 from tests.support.processes import Children
 from zkv import LocalCluster, ZkvError
 from zkv.data.backups.points import restore_points, write_dump
@@ -151,7 +151,7 @@ def test_every_restore_point_equals_the_model_at_its_moment(tmp_path, shards):
         assert all(load.completions.values())
 
         states = {}
-        with LocalCluster(1, shards=3, **STEADY) as other, other.client(timeout_s=WAIT_S) as kv:
+        with LocalCluster(1, shards=3) as other, other.client(timeout_s=WAIT_S) as kv:
             for point in points:
                 with (tmp_path / "point.zkv").open("wb") as file:
                     write_dump(point, file)

@@ -69,7 +69,7 @@ def test_gateway_that_starts_first_answers_and_keeps_the_selected_database(clien
         assert greeting("select", 2) == OK
         assert reset.pipeline([["select", 1], ["reset"], ["select", 3]])[-1] == OK
         assert queueing.pipeline([["select", 4], ["multi"]]) == [OK, OK]
-        with LocalCluster(1, shards=1, port=port, **STEADY) as cluster:
+        with LocalCluster(1, shards=1, port=port) as cluster:
             eventually(lambda: plain("exists", "job") == 0, "the gateway has found the cluster")
             for number, client in enumerate((plain, greeting, reset, queueing), 1):
                 client("set", "job", number)
@@ -245,7 +245,7 @@ def start(manager, monkeypatch, is_exposed, **options):
 def test_exposed_gateway_never_serves_a_cluster_without_a_secret(clients, monkeypatch):
     monkeypatch.setattr(limits, "STARTUP_S", 600.0)
     (port,) = free_ports(1)
-    with start(f"tcp://127.0.0.1:{port}", monkeypatch, True) as gateway, LocalCluster(1, shards=1, port=port, **STEADY):
+    with start(f"tcp://127.0.0.1:{port}", monkeypatch, True) as gateway, LocalCluster(1, shards=1, port=port):
         eventually(gateway.discovery.done, "the gateway has reached the cluster")
         assert isinstance(gateway.discovery.exception(), SettingError)
         replies = clients(gateway).pipeline([["auth", "x"], ["set", "a", 1], ["reset"], ["get", "a"]])

@@ -183,7 +183,7 @@ def test_chat_sends_a_message_to_the_consumers_of_all_processes(tmp_path):
     save_files(FRAMEWORKS, tmp_path, "chat:application")
     append(tmp_path / "settings.py", block_with(FRAMEWORKS, "python", "CHANNEL_LAYERS").text)
     with (
-        LocalCluster(nodes=1, shards=16, **STEADY) as cluster,
+        LocalCluster(nodes=1, shards=16) as cluster,
         gateway_in_thread(cluster.manager, namespace="{redis}") as gateway,
     ):
         variables = {"DJANGO_SETTINGS_MODULE": "settings", "REDIS_URL": f"redis://127.0.0.1:{gateway.port}"}

@@ -59,7 +59,7 @@ def exporter(monkeypatch):
 
 
 def test_span_of_a_call_is_a_child_of_the_callers_span(exporter, monkeypatch):
-    with LocalCluster(1, shards=16, **STEADY) as cluster:
+    with LocalCluster(1, shards=16) as cluster:
         monkeypatch.setenv("ZKV_MANAGER", cluster.manager)
         exec(example("docs/operating/monitoring.md", "def trace_call"), {})
     read, checkout = exporter.get_finished_spans()

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.process.integrations.support import django_site, log_in, visit, visit_page
-from tests.process.support import STEADY, WAIT_S, eventually
+from tests.process.support import WAIT_S, eventually
 from zkv import Client, LocalCluster, ZkvError
 from zkv.codecs import PickleCodec
 from zkv.integrations.clients import close_all
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.process, pytest.mark.every_commit]
 
 @pytest.fixture(scope="module")
 def url():
-    with LocalCluster(nodes=1, shards=4, **STEADY) as cluster:
+    with LocalCluster(nodes=1, shards=4) as cluster:
         yield cluster.manager
         close_all()
 

@@ -4,7 +4,6 @@ import pytest
 from dogpile.cache import make_region
 
 from tests.process.integrations.support import django_site, flask_cache, log_in, visit
-from tests.process.support import STEADY
 from zkv import LocalCluster
 from zkv.integrations.clients import client_at, close_all
 from zkv.integrations.django import SessionStore
@@ -29,7 +28,7 @@ STORED = {
 
 @pytest.fixture
 def url():
-    with LocalCluster(nodes=1, replicas=1, shards=4, **STEADY) as cluster:
+    with LocalCluster(nodes=1, replicas=1, shards=4) as cluster:
         client_at(cluster.manager).mput(STORED)
         yield cluster.manager
         close_all()

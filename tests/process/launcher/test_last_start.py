@@ -129,7 +129,7 @@ def test_local_cluster_refuses_the_missing_data_of_its_run_directory(run_dir, di
     with pytest.raises(SettingError, match="fresh=True"):
         LocalCluster(run_dir=run_dir, data_dir=disk)
     assert not disk.exists()
-    with LocalCluster(1, shards=4, run_dir=run_dir, data_dir=disk, fresh=True, **STEADY) as cluster:
+    with LocalCluster(1, shards=4, run_dir=run_dir, data_dir=disk, fresh=True) as cluster:
         assert cluster.secret == str(disk / "secret")
 
 
@@ -196,7 +196,7 @@ def test_failed_start_and_cluster_in_memory_do_not_change_what_is_resumed(run_di
     assert start(run_dir, "--restore", f"--data-dir={tmp_path / 'mistyped'}").returncode == 2
     with started(run_dir, "--durability=none", secret=run_dir / "secret") as kv:
         assert kv.count() == 0
-    with LocalCluster(1, shards=4, run_dir=run_dir, **STEADY) as cluster, cluster.client() as kv:
+    with LocalCluster(1, shards=4, run_dir=run_dir) as cluster, cluster.client() as kv:
         assert kv.count() == 0
     assert_resumes(run_dir, disk / "secret")
 

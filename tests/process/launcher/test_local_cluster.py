@@ -285,7 +285,7 @@ def test_client_without_a_subscription_finds_the_new_primary(local_cluster: Make
 
 
 def test_gateway_url_of_a_cluster_with_data_has_the_password(tmp_path):
-    with LocalCluster(1, shards=4, data_dir=tmp_path / "data", gateway=True, **STEADY) as cluster:
+    with LocalCluster(1, shards=4, data_dir=tmp_path / "data", gateway=True) as cluster:
         url = urlsplit(cluster.gateway_url)
         with RawClient(url.port) as ask:
             assert "NOAUTH" in str(ask("SET", "key", "value"))

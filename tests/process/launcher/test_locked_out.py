@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from tests.process.support import STEADY, as_flags, run, succeed
+from tests.process.support import run, succeed
 from zkv.errors import SettingError
 from zkv.runtime.files import ownership
 
@@ -30,7 +30,7 @@ def files_in(directory):
 def stopped(tmp_path):
     """The run directory of a stopped cluster that has one key."""
     run_dir = tmp_path / "run"
-    assert start(run_dir, "--nodes=1", *as_flags(STEADY)).returncode == 0
+    assert start(run_dir, "--nodes=1").returncode == 0
     try:
         succeed("client", "put", "color", "green", ZKV_RUN_DIR=str(run_dir))
     finally:

@@ -98,7 +98,7 @@ def test_program_without_an_interpreter_is_refused(monkeypatch, name, value):
 
 def test_commands_of_a_frozen_program_are_refused_before_they_change_data(tmp_path):
     frozen = (sys.executable, "-c", "import sys; sys.frozen = True; from zkv.cli.main import main; main()")
-    with LocalCluster(1, shards=4, data_dir=tmp_path / "data", **STEADY) as cluster:
+    with LocalCluster(1, shards=4, data_dir=tmp_path / "data") as cluster:
         worker = ("worker", "builtins:print", "--queue=jobs", "--burst", f"--manager={cluster.manager}")
         assert "frozen program" in run_python(*frozen, *worker, cwd=tmp_path)
     start = ("start", "--fresh", "--port=0", "--run-dir=run", "--data-dir=data")

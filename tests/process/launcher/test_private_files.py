@@ -5,7 +5,6 @@ import stat
 
 import pytest
 
-from tests.process.support import STEADY
 from zkv import LocalCluster
 
 pytestmark = pytest.mark.process
@@ -23,7 +22,7 @@ def mode_of(path):
 
 
 def run_cluster(run_dir, data_dir):
-    LocalCluster(1, shards=4, run_dir=run_dir, data_dir=data_dir, **STEADY).close()
+    LocalCluster(1, shards=4, run_dir=run_dir, data_dir=data_dir).close()
 
 
 def test_new_files_and_parent_directories_are_private(tmp_path):

@@ -126,7 +126,7 @@ def test_command_gets_a_cluster_its_directory_and_its_streams(variables, tempora
 
 @pytest.mark.essential
 def test_users_own_cluster_and_backups_are_left_alone(variables, temporary, tmp_path):
-    with LocalCluster(nodes=1, shards=4, secure=True, **STEADY) as own, own.client() as kv:
+    with LocalCluster(nodes=1, shards=4, secure=True) as own, own.client() as kv:
         kv.put("mine", "precious")
         named = {"ZKV_MANAGER": own.manager, "ZKV_RUN_DIR": str(own.run_dir), "ZKV_SECRET_FILE": own.secret}
         named |= {"ZKV_DATA_DIR": str(tmp_path / "data"), "ZKV_BACKUP_DIR": str(tmp_path / "backups")}
@@ -146,7 +146,7 @@ def test_users_own_cluster_and_backups_are_left_alone(variables, temporary, tmp_
 
 def test_command_that_removes_or_overwrites_the_variables_leaves_the_users_cluster_alone(variables):
     run_dir = Path(variables["HOME"], ".zkv", "default")
-    with LocalCluster(1, shards=4, run_dir=run_dir, **STEADY) as own, own.client(timeout_s=WAIT_S) as kv:
+    with LocalCluster(1, shards=4, run_dir=run_dir) as own, own.client(timeout_s=WAIT_S) as kv:
         script = f"""
             env -i HOME="$HOME" {ZKV} incr visits && {ZKV} incr visits
             ZKV_MANAGER={own.manager} {ZKV} incr visits || echo refused

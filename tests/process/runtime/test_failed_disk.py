@@ -104,7 +104,7 @@ def test_node_whose_directory_is_deleted_is_filled_again_by_the_others(tmp_path)
 def test_close_warns_of_a_node_whose_last_write_fails(tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text(FAILING_CLOSE)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    cluster = LocalCluster(nodes=1, shards=4, data_dir=tmp_path / "data", **STEADY)
+    cluster = LocalCluster(nodes=1, shards=4, data_dir=tmp_path / "data")
     with pytest.warns(RuntimeWarning, match="server1: the last write has failed") as caught:
         cluster.close()
     assert [warning.filename for warning in caught] == [__file__]

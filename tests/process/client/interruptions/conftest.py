@@ -5,14 +5,14 @@ import pytest
 pytest.register_assert_rewrite("tests.process.client.interruptions.procedures")
 
 from tests.process.client.interruptions.procedures import SHARDS, SHORT_S  # noqa: E402
-from tests.process.support import STEADY, WAIT_S  # noqa: E402
+from tests.process.support import WAIT_S  # noqa: E402
 from zkv import LocalCluster  # noqa: E402
 from zkv.client.caching import functions as caching  # noqa: E402
 
 
 @pytest.fixture(scope="module")
 def cluster(nothing_is_left):
-    with LocalCluster(nodes=1, replicas=1, shards=SHARDS, **STEADY) as cluster:
+    with LocalCluster(nodes=1, replicas=1, shards=SHARDS) as cluster:
         yield cluster
 
 

@@ -196,7 +196,7 @@ def test_async_queue_and_cache_handle_cancellation_and_staleness(cluster: LocalC
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_cache_and_mirror_survive_fork_crash_and_cluster_stop(monkeypatch: pytest.MonkeyPatch) -> None:
-    with LocalCluster(1, 1, shards=4, **STEADY) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+    with LocalCluster(1, 1, shards=4) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         config, parent = kv.mirror("config:"), os.getpid()
         with pytest.raises(UsageError, match="name="):
             kv.cached(60)(lambda: 1)

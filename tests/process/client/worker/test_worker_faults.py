@@ -17,7 +17,7 @@ def test_worker_starts_continues_and_stops_during_outages(start, port, tmp_path)
     worker.wait_for_line("waiting for")
     for number in range(2):
         with (
-            LocalCluster(1, 1, shards=4, port=port, data_dir=tmp_path / "data", **STEADY) as cluster,
+            LocalCluster(1, 1, shards=4, port=port, data_dir=tmp_path / "data") as cluster,
             cluster.client(timeout_s=WAIT_S) as kv,
         ):
             kv.queue("q").put(number)

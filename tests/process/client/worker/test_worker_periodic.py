@@ -49,7 +49,7 @@ def test_series_continues_after_a_dead_letter_and_two_workers_run_each_period_on
 
 @pytest.mark.extended
 def test_burst_schedules_a_cron_line_in_its_time_zone_as_a_user_of_one_namespace(start, tmp_path):
-    with LocalCluster(1, 1, shards=4, secure=True, **STEADY) as cluster, cluster.client(namespace="shop") as kv:
+    with LocalCluster(1, 1, shards=4, secure=True) as cluster, cluster.client(namespace="shop") as kv:
         where = "--manager", cluster.manager, "--secret", str(cluster.secret)
         succeed("admin", "user", "add", "shop", "--write", "shop", "--output", str(tmp_path / "secret"), *where)
         options = "--namespace shop --secret secret --burst --cron '0 3 29 2 *' --timezone Asia/Tokyo"
