@@ -15,6 +15,8 @@ MANAGER_SILENCE_MS: Final = 1000.0
 HANDOVER_MS: Final = 3000.0
 HANDOVER_MAX_MS: Final = 15_000.0
 """Supervisors allow a stopping node a fixed time, which must also cover a rewrite of its WAL."""
+SLOWDOWN_SETTING: Final = "slowdown"
+"""The name under which a WELCOME has the current slowdown, for a client that receives no beacons yet."""
 
 
 def handshake_ms(settings: ClusterSettings) -> int:

@@ -40,6 +40,10 @@ class CountingCluster(ManagedCluster):
     def slowdowns(self):
         return {process.core.slowdown for process in self.nodes.values()}
 
+    @property
+    def link(self):
+        return self.nodes["server1"].pid, self.nodes["server2"].pid
+
     def failover_ms(self):
         """Pause a node, and return how long the manager takes to mark it down."""
         self.put(self.writer, ITEMS, timeout_ms=20_000)
@@ -57,7 +61,8 @@ def test_overloaded_cluster_sends_few_heartbeats_and_lease_requests():
     seconds = 30
     cluster.advance(1000 * seconds)
     assert cluster.sent[wire.HEARTBEAT] <= 3 * seconds
-    assert cluster.sent[wire.LEASE] <= 3 * 2 * seconds
+    assert cluster.sent[wire.LEASE] <= 3 * 2 * 2
+    assert not any(process.core.stall_monitor.stalls for process in cluster.nodes.values())
     assert cluster.sent[wire.ACCUSE] == cluster.sent[wire.JOIN] == 0
     assert cluster.map.version == version
 
@@ -69,6 +74,34 @@ def test_client_of_an_overloaded_cluster_sends_each_request_once():
     assert cluster.get(cluster.writer, list(ITEMS)) == ITEMS
     assert cluster.sent["client", wire.REQUEST] == 2 * 3
     assert cluster.sent["client", wire.HELLO] == cluster.sent["client", wire.MAP_PULL] == 0
+
+
+def test_new_client_learns_the_slowdown_without_a_beacon():
+    cluster = CountingCluster()
+    cluster.overload()
+    newcomer = cluster.client("client2")
+    newcomer.subscribed = False
+    assert cluster.get(newcomer, list(ITEMS)) == ITEMS
+    assert newcomer.core.state.slowdown == pace.SLOWDOWN
+
+
+def test_write_across_a_partition_succeeds_on_an_overloaded_machine():
+    cluster = CountingCluster()
+    cluster.overload()
+    cluster.network.partition(cluster.link, hold=False)
+    cluster.put(cluster.writer, ITEMS, timeout_ms=60_000)
+
+
+def test_lost_lease_request_of_a_resting_node_separates_no_nodes():
+    cluster = CountingCluster()
+    version = cluster.map.version
+    cluster.overload()
+    cluster.network.partition(cluster.link, hold=False)
+    assert cluster.until(lambda: cluster.sent[wire.LEASE] >= 3 * 2, limit_ms=120_000)
+    cluster.network.heal()
+    cluster.advance(60_000)
+    assert cluster.map.version == version
+    assert cluster.sent[wire.ACCUSE] == 0
 
 
 def test_read_without_a_lease_does_not_wait_for_the_next_renewal():

@@ -83,7 +83,9 @@ class Timeouts:
         attempt.offset_ms = link.offset_ms
         timeout_ms = REPLICA_ATTEMPT_MS if attempt.op in operations.REPLICA_READS else ATTEMPT_MS
         timeout_ms = min(timeout_ms * 2 ** min(attempt.number - 1, 8), ATTEMPT_MAX_MS)
-        attempt.timeout_ms = state.slowdown * timeout_ms + link.round_trip.bound_ms
+        if state.slowdown > 1:  # half of the call's time is kept for a retry
+            timeout_ms = max(timeout_ms, min(state.slowdown * timeout_ms, (deadline_ms - sent_ms) / 2))
+        attempt.timeout_ms = timeout_ms + link.round_trip.bound_ms
         state.due_ms = min(state.due_ms, sent_ms + attempt.timeout_ms)
         link.in_flight[request] = attempt
         link.last_request = request

@@ -44,7 +44,7 @@ class Beacons:
         now_ms = state.now_ms
         if now_ms >= self.due_ms:
             self._pace.record_beacon(now_ms - self.due_ms, now_ms)
-        slowdown = self._slowdown()
+        slowdown = self.slowdown
         # A slowdown replaces idle mode, because each proposal of that mode would wake all nodes of an active cluster.
         is_disturbed = changed or roster.is_unstable or slowdown > 1
         if is_disturbed or (is_tick and state.is_busy()):
@@ -69,8 +69,9 @@ class Beacons:
             return Rest(self._boot, idle.idle_period_ms)
         return Beacon(self._boot, state.users.table.digest or None, slowdown if slowdown > 1 else None)
 
-    def _slowdown(self) -> int:
-        """Return the slowdown to announce."""
+    @property
+    def slowdown(self) -> int:
+        """The slowdown to announce."""
         state = self._state
         if state.cluster_version < SLOWDOWN_VERSION:
             return 1

@@ -72,7 +72,7 @@ class SidePorts:
         """Send a heartbeat on a connection that works, if there is one, and report the ports that have none."""
         self._working_notices.on_heartbeat(frame, settings, cluster_version, now_ms, _cpu_ms(), slowdown)
         self._links.find_leader(frame)
-        unconnected = self._find_unconnected(now_ms - manager_silence_ms(settings))
+        unconnected = self._find_unconnected(now_ms - slowdown * manager_silence_ms(settings))
         if HEARTBEAT_PORT in unconnected:
             self._links.send(MANAGER, frame)
         elif self._publisher is not None:
