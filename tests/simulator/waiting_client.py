@@ -7,6 +7,7 @@ from typing import Any
 from tests.simulator.processes import MANAGER_PID, ClientProcess
 from tests.simulator.transactions.interpreter import DEFAULT_TIMEOUT_S
 from zkv.client.collections.calls import CollectionCalls
+from zkv.client.transactions.contention.shared import SharedState
 from zkv.client.waits.existence import WaitOperations
 from zkv.values import TYPED
 
@@ -21,3 +22,6 @@ class WaitingOwner(WaitOperations, CollectionCalls):
 
     def __init__(self, process: ClientProcess) -> None:
         self.process = process
+
+    def _shared_state(self) -> SharedState:
+        return SharedState(self.process.core.state, self.process.now_ms)
