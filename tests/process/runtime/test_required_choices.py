@@ -73,6 +73,15 @@ def test_new_servers_on_loopback_share_the_secret_of_the_account_and_keep_it(sta
     assert (len(contents), secret.stat().st_mode & 0o777) == (1, 0o600)
 
 
+@pytest.mark.parametrize(("server", "flags"), [(node, (*NODE, "--data-dir=data")), (manager, ("--state-dir=manager",))])
+def test_server_does_not_replace_the_lost_secret_of_the_account(started, tmp_path, server, flags):
+    secret = tmp_path / ".local/share/zkv/secret"
+    assert CliRunner().invoke(server.main, flags).exit_code == 0
+    secret.unlink()
+    assert (CliRunner().invoke(server.main, flags).exit_code, len(started)) == (2, 1)
+    assert not secret.exists()
+
+
 def test_manager_refuses_to_send_the_password_of_etcd_in_clear_text(started):
     flags = ["--state=etcd://etcd.invalid:2379/shop", "--secret=file"]
     runner = CliRunner(env={"ETCDCTL_USER": "zkv:password"})

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -46,9 +48,18 @@ def _may_use_default(directory: Path) -> bool:
 
 
 def _prepare(secret: str, directory: Path) -> None:
-    """Create the account's secret if there is none, and record that `directory` is used with it."""
+    """Create the account's secret if there is none, and record that `directory` is used with it.
+
+    Raises SettingError if the directory was used with a secret that is gone.
+    """
     from zkv.runtime.transport.secret import Secret, write_secrets  # imported late, because it loads ZeroMQ
 
+    if os.path.exists(directory / DEFAULT_SECRET_MARKER) and not os.path.lexists(secret):
+        raise SettingError(
+            f"the data in {directory} was used with the secret {secret}, which is missing: put that file back, or name "
+            f"it with --secret. If it is lost, run `zkv admin secret new {shlex.quote(secret)}`, restart all managers "
+            "and nodes, and give every application a new secret"
+        )
     with suppress(SettingError):  # it exists, or the server will report that it cannot read it
         write_secrets(secret, [Secret.new()], replace=False)
     with suppress(OSError):  # the marker exists, or the server will report what is wrong with the directory
