@@ -106,3 +106,9 @@ def rule_71_last_copy_discarded_for_room(patch: Patch) -> None:
 def rule_71_pop_leaves_no_room_for_its_record(patch: Patch) -> None:
     """A full disk accepts every pop, even if it must then refuse the worker's record of the item."""
     patch.set(DiskBudget, "_excess_for", lambda self, demand: inf if demand.pops else demand.excess)
+
+
+@mutation
+def rule_71_pops_share_the_room_for_one_record(patch: Patch) -> None:
+    """A full disk admits each of many simultaneous pops as if it were the only one."""
+    patch.set(DiskBudget, "_owed_bytes", lambda self, demand: 0)

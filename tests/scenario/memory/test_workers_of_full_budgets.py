@@ -121,6 +121,17 @@ def test_rule_71_disk_refuses_pops_before_their_records_and_deletes_never(monkey
     assert site.writer.send([plain(operations.DELETE)._replace(key=named("unacked"))]) == OK
 
 
+def test_rule_71_disk_has_room_for_the_records_of_all_pops_that_it_admits_at_once(monkeypatch):
+    site = Site("disk", monkeypatch)
+    site.writer.send([push("jobs", 80)])
+    site.crowd()
+    popped = 0
+    while popped < 80 and site.writer.send([pop("jobs")]) == OK:
+        popped += 1
+    assert popped > 10
+    assert all(site.writer.send([push("unacked")]) == OK for _ in range(popped))
+
+
 def test_full_disk_refuses_ttls_and_the_other_writes_of_a_transaction_that_pops(monkeypatch):
     site = Site("disk", monkeypatch)
     site.writer.send([push("jobs", JOBS)]), site.writer.send([put("old")])
