@@ -11,6 +11,7 @@ Some cluster settings can never change, so a start with different values is refu
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import shlex
@@ -283,6 +284,12 @@ def open_data_dir(
                 exit_status=2,
             ) from None
         except OSError as error:
+            if error.errno == errno.EIO:  # another directory would not have the data
+                raise LaunchError(
+                    f"{error.filename or data_dir} cannot be read ({error.strerror}): repair its disk. If the disk "
+                    "belongs to a single node, you can unmount it instead, and start the cluster from the other nodes",
+                    exit_status=2,
+                ) from None
             raise LaunchError(
                 f"the data directory {data_dir} cannot be used ({error.strerror}): choose another with --data-dir"
                 f"{advice_on_access(error, data_dir)}",
