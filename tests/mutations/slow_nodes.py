@@ -105,7 +105,7 @@ def rule_31_one_late_beacon_slows_down(patch: Patch) -> None:
 @mutation
 def rule_31_slowdown_never_ends(patch: Patch) -> None:
     """Failovers stay slow after the machine has become quiet."""
-    patch.set(pace.Pace, "slowdown", lambda self, heartbeat_ms: pace.SLOWDOWN if self._calm_since_ms else 1)
+    patch.set(pace.Pace, "slowdown", lambda self, settings: pace.SLOWDOWN if self._calm_since_ms else 1)
 
 
 @mutation

@@ -75,4 +75,4 @@ class Beacons:
         state = self._state
         if state.cluster_version < SLOWDOWN_VERSION:
             return 1
-        return self._pace.slowdown(state.settings.heartbeat_ms)
+        return self._pace.slowdown(state.settings)

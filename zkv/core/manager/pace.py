@@ -11,6 +11,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from zkv.core.settings import ClusterSettings
+
 SLOWDOWN_VERSION: Final = 9
 """The cluster version from which nodes understand a slowdown."""
 LATE_MS: Final = 40.0
@@ -21,7 +23,8 @@ CALM_MS: Final = 5000.0
 """A slowdown ends when no beacon has been later than `PUNCTUAL_MS` for this long."""
 SLOWDOWN: Final = 10
 LONGEST_INTERVAL_MS: Final = 1000
-"""The slowdown is smaller in a cluster with long timers, so that heartbeats are no further apart than this."""
+LONGEST_TIMEOUT_MS: Final = 8000
+"""A cluster with long timers has a smaller slowdown, which takes `heartbeat_ms` and `dead_ms` no further than this."""
 
 
 class Pace:
@@ -43,8 +46,9 @@ class Pace:
         elif now_ms - self._calm_since_ms >= CALM_MS:
             self._is_overloaded = False
 
-    def slowdown(self, heartbeat_ms: int) -> int:
+    def slowdown(self, settings: ClusterSettings) -> int:
         """Return the factor by which the intervals of periodic work are multiplied. It is 1 on a quiet machine."""
         if not self._is_overloaded:
             return 1
-        return max(1, min(SLOWDOWN, LONGEST_INTERVAL_MS // heartbeat_ms))
+        most = min(LONGEST_INTERVAL_MS // settings.heartbeat_ms, LONGEST_TIMEOUT_MS // settings.dead_ms)
+        return max(1, min(SLOWDOWN, most))

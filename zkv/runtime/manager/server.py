@@ -107,6 +107,7 @@ class _ManagerServer:
         self._placement_file: PlacementFile | None = None
         self._conversion: Conversion | None = None
         self._probes = ProbeSockets()
+        self._slowdown = 1
         try:
             self._open(config)
         except BaseException:
@@ -216,9 +217,19 @@ class _ManagerServer:
                 self._apply_effect(effect, now)
             self._admit_users(ownership.manager)
             self._check_settings(ownership.durable)
+            self._log_slowdown(ownership.manager)
             if now >= health.due_ms:
                 health.report(_health_of(ownership))
         logger.info("manager stopping")
+
+    def _log_slowdown(self, manager: Manager | None) -> None:
+        """Log when a slowdown begins or ends, because it explains late failovers."""
+        slowdown = 1 if manager is None else manager.slowdown
+        if slowdown > self._slowdown:
+            logger.info("this machine is overloaded: heartbeats and failovers take %d times as long", slowdown)
+        elif slowdown < self._slowdown:
+            logger.info("heartbeats and failovers have their usual speed again")
+        self._slowdown = slowdown
 
     def _check_settings(self, durable: StoredState | None) -> None:
         """Apply the cluster's timers, and warn about the given settings that it lacks. A launcher checks its own."""
