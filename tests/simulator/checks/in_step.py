@@ -193,6 +193,8 @@ class CheckedNode(MeteredNode):
         """Shards of which this node has become an in-sync replica since it was last checked."""
         self.step_maps: list[ShardMap] = []
         """The maps that this node has had during its last step."""
+        self.step_min_in_sync = self.state.settings.min_in_sync
+        """The setting at the start of its last step, during which the manager may have raised it."""
         self.step_start_ms = 0
         """The cluster time at the start of its last step, during which the manager may have corrected it."""
         self.setbacks: list[tuple[int, int]] = []
@@ -220,6 +222,7 @@ class CheckedNode(MeteredNode):
     ) -> list[tuple[Address, bytes]]:
         frames = list(frames)
         self.step_maps = [self.map]
+        self.step_min_in_sync = self.state.settings.min_in_sync
         self._frame_order = {}
         self._last_handled = {}
         self.step_start_ms = self.state.clock.at(now_ms)

@@ -162,7 +162,8 @@ class ReplyChecker:
                 )
             if status == wire.UNMET:
                 continue
-            if request.writes and same_map and len(core.map.shards[shard].replicas) < core.state.settings.min_in_sync:
+            min_in_sync = min(core.step_min_in_sync, core.state.settings.min_in_sync)
+            if request.writes and same_map and len(core.map.shards[shard].replicas) < min_in_sync:
                 raise Violation(
                     "under-replicated",
                     f"{core.name} acknowledged a write to shard {shard}, which has too few in-sync replicas",
