@@ -193,7 +193,7 @@ class Sender:
         state.send_packed(destination, wire.REQUEST, body)
         _, frame = state.out[-1]
         if direct is not None:
-            wait_ms = direct_wait_ms(link) + state.delay.allowance_ms(state.now_ms)
+            wait_ms = direct_wait_ms(link) + state.direct_allowance_ms(state.now_ms)
             repeat_ms = repeat_time_ms(state.now_ms, deadline_ms, wait_ms)
             link.unconfirmed[request] = wire.new_tuple(DirectRequest, (frame, state.now_ms, repeat_ms))
             attempt.is_direct = True
