@@ -29,5 +29,5 @@ def test_setback_excuses_only_what_began_before_it(monkeypatch):
     ((before_ms, after_ms),) = core.setbacks
     assert _latest_retry_ms(process) == before_ms + RETRY_MS
     sim.run(sim.clock.now_ms + 600.0)
-    assert Arrival(before_ms, setbacks=0).lowest_ms(core) == after_ms
-    assert Arrival(before_ms, setbacks=1).lowest_ms(core) == before_ms
+    assert Arrival(0.0, before_ms, setbacks=0).lowest_ms(core) == after_ms
+    assert Arrival(0.0, before_ms, setbacks=1).lowest_ms(core) == before_ms

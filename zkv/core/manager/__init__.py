@@ -10,6 +10,7 @@ Everything here is a pure state machine; `zkv.runtime.manager` runs it. Start re
 - `outbox`: queues the replies until the end of the step.
 - `beacons`: sends beacons and times the periodic tasks.
 - `idle_mode`: decides when the cluster is idle.
+- `pace`: slows down the periodic work on an overloaded machine.
 - `cluster_clock`: cluster time, by which entries expire.
 - `event_log`: the events that operators see.
 - `effects`: the output of a step, and the stored state.

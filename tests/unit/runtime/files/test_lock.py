@@ -16,6 +16,7 @@ from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.spec import ClusterSpec
 from zkv.runtime.files.lock import LocksUnsupported, open_locked
 from zkv.runtime.manager.stores.sqlite import Sqlite
+from zkv.runtime.parent_process import DiskFailed
 from zkv.runtime.wal.node_directory import adopt_copy, check_unused
 from zkv.runtime.wal.writer import WalWriter
 
@@ -58,7 +59,7 @@ def test_open_locked_refuses_a_held_lock_until_it_is_closed(tmp_path):
 
 def test_wal_writer_reports_io_error_of_flock_unchanged(tmp_path, monkeypatch):
     fail_with(monkeypatch, "flock", errno.EIO)
-    with pytest.raises(UsageError) as caught:
+    with pytest.raises(DiskFailed) as caught:
         WalWriter(tmp_path)
     assert caught.value.__cause__.errno == errno.EIO
 

@@ -15,6 +15,7 @@ from zkv.core.protocol import wire
 from zkv.core.users import MAX_GRANTS, User, UserTable
 from zkv.errors import Unavailable, UsageError
 from zkv.runtime.client.admin_users import UserAdmin
+from zkv.runtime.deadlines import Deadline
 from zkv.runtime.transport.secret import Secret
 
 SHOP = {"name": "shop", "id": 10}
@@ -178,5 +179,6 @@ def test_rule_57_change_that_a_restart_has_lost_is_not_reported_as_done(harness)
             announce(harness)
         return result
 
+    link = SimpleNamespace(ask=ask, secrets=[Secret.new()], deadline=lambda limit_s: Deadline(limit_s, list))
     with pytest.raises(Unavailable):
-        UserAdmin(SimpleNamespace(ask=ask, secrets=[Secret.new()])).remove("shop")
+        UserAdmin(link).remove("shop")

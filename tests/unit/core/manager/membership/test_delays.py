@@ -4,6 +4,7 @@ import pytest
 
 from tests.unit.core.manager.harness import ManagerHarness, boot_of
 from tests.unit.core.manager.state_store import StateStore
+from zkv.core.manager import pace
 from zkv.core.manager.state.election import Election
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Load
@@ -80,7 +81,8 @@ def test_repeated_outages_do_not_delay_a_failover():
     assert failover_ms(harness, "B") == DEAD_MS
 
 
-def test_timeout_is_bounded_on_a_very_slow_machine():
+def test_timeout_is_bounded_on_a_very_slow_machine(monkeypatch):
+    monkeypatch.setattr(pace, "SLOWDOWN", 1)  # the harness steps only every 50 ms, which makes idle beacons late
     harness = ManagerHarness()
     stutter(harness, "A", 700, 700, 3000, 3000, 5000, 5000)
     assert 4000 < failover_ms(harness, "B") <= 10 * DEAD_MS

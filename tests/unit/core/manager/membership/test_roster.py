@@ -149,7 +149,7 @@ def test_pause_of_the_manager_marks_no_node_down() -> None:
 
 def test_overloaded_manager_still_detects_a_failure() -> None:
     harness = ManagerHarness()
-    for _ in range(20):
+    for _ in range(40):  # the slowdown makes the timeout 8 s
         harness.now_ms += 300
         harness.step([harness.frame(wire.HEARTBEAT, name, list(Load(1, 2))) for name in "BC"])
     assert "A is down" in harness.map()
