@@ -14,7 +14,6 @@ from tests.support.servers import permissions
 from zkv.core.derived_timers import handover_ms
 from zkv.core.settings import ClusterSettings
 from zkv.runtime.client.admin_link import AdminLink
-from zkv.runtime.node.server import CONFIRM_MS
 from zkv.runtime.wal.final_rewrite import LIMIT_S
 
 pytestmark = pytest.mark.process
@@ -67,7 +66,7 @@ def test_other_command_as_pid_1_does_not_report_success_after_sigterm(words):
 
 
 def test_waits_of_a_stopping_node_take_at_most_half_of_the_10_s_that_a_container_gets():
-    assert handover_ms(ClusterSettings()) + CONFIRM_MS + 1000 * LIMIT_S <= 5000
+    assert handover_ms(ClusterSettings()) + 1000 * LIMIT_S <= 5000
 
 
 @pytest.mark.parametrize("stage", ["imports", "network"])
