@@ -1,8 +1,8 @@
 """Call zkv and etcd in turn, while other processes only spin and keep every core busy.
 
 zkv has its default settings and timeouts: three nodes, three replicas, a secret, and each write on disk. etcd has three
-members, and is called as in speed/peers.py. Four threads share one client. Each spinning process has a session of its
-own, so a kernel that groups by session gives it as much time as all processes of a store together.
+members, and is called as in the other comparisons. Four threads share one client. Each spinning process has a session
+of its own, so a kernel that groups by session gives it as much time as all processes of a store together.
 
 The load begins at once, and ends after each measurement. No server dies, so no call may fail, and the shard map must
 not change. The exit status is 1 otherwise.

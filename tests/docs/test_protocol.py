@@ -150,8 +150,8 @@ def test_sent_bodies_have_documented_fields() -> None:
         )
         documented = fields[name]
         if documented.startswith("[") and "…" not in documented:
-            # A cluster without users sends no digest of them, and a client gets no echo.
-            omitted = {"BEACON": 1, "WELCOME": name == "WELCOME" and type(body[-1]) is int}.get(name, 0)
+            # A quiet cluster without users sends no slowdown and no digest, and a client gets no echo.
+            omitted = {"BEACON": 2, "WELCOME": name == "WELCOME" and type(body[-1]) is int}.get(name, 0)
             assert len(body) == len(documented.split(",")) - omitted, name
             seen.add(name)
         elif documented == "nil":

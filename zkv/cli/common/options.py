@@ -15,6 +15,7 @@ All commands use the same exit statuses:
     6     the stored value does not allow the operation
     7     entries of a stream were removed before they were read
     70    a bug in zkv
+    74    a node cannot use its disk
     75    a lock was not acquired
     76    a lock was lost
     77    the secret is missing or wrong, or does not allow the operation

@@ -54,7 +54,7 @@ def admit(roster: Roster, boot: int, request: Join) -> None:
         )
     joining = _member_from(boot, request)
     if known is not None:
-        # A node of zkv 0.8 withdraws its disk while its WAL has failed (SAFETY 70).
+        # Below cluster version 9, a node withdraws its disk while its WAL has failed (SAFETY 70).
         roster.declare_disk(boot, joining.disk, request.sent_ms or 0.0)
         return
     _retire_formers(roster, joining)

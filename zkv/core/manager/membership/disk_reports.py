@@ -18,7 +18,7 @@ from zkv.core.manager.membership.roster import Roster
 from zkv.core.shardmap import UP, Member, ShardMap
 
 FAILED: Final = "failed"
-"""A node of zkv 0.8 continues without its WAL after an error. It then reports this state, or `_REWRITING`."""
+"""Below cluster version 9, a node may continue without its WAL after an error, and report this or `_REWRITING`."""
 _REWRITING: Final = "rewriting"
 TROUBLES: Final = {
     FULL: "its disk is nearly full, so it refuses writes; free some disk space",

@@ -285,7 +285,7 @@ class WalPort:
     def is_disqualified(self) -> bool:
         """Whether the map lists this node without its disk, so that it must exit (SAFETY 70).
 
-        Only a manager of zkv 0.8 does that. It expects the node to go on without logging.
+        Only a manager below cluster version 9 does that. It expects the node to go on without logging.
         """
         member = self.state.map.members.get(self.state.boot)
         return member is not None and not member.disk
