@@ -80,10 +80,16 @@ class Disk:
     def leave(self, free_bytes):
         """Take or return space, so that this much is free."""
         taken, more = self._file.seek(0, os.SEEK_END), self.free_bytes - free_bytes
-        if more > 0:
-            os.posix_fallocate(self._file.fileno(), taken, more)
-        else:
+        if more <= 0:
             self._file.truncate(taken + more)
+            return
+        try:
+            os.posix_fallocate(self._file.fileno(), taken, more)
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            self.fill()  # a node has taken space since it was measured
+            self._file.truncate(max(0, self._file.seek(0, os.SEEK_END) - free_bytes))
 
     def fill(self):
         """Take space until the file system refuses a single block."""
