@@ -83,6 +83,31 @@ def test_rule_20_key_is_removed_although_the_primary_has_dropped_its_tombstone()
     assert cluster.heal() == 11
 
 
+def test_writes_resume_when_enough_learners_are_filled_although_another_is_not():
+    cluster = Cluster(nodes=3, shards=1, replicas=3, min_in_sync=2)
+    cluster.write(dict.fromkeys(KEYS, "v"))
+    primary, quick, slow = map(cluster.map.name_of, cluster.map.shards[0].replicas)
+    cluster.stop_in_turn(slow)
+    cluster.stop_in_turn(quick)
+    send = cluster.from_node
+
+    def is_offer_of_slow_node(node, frame):
+        return node is cluster.nodes[slow] and frame[wire.KIND_OFFSET] == wire.DIGESTS
+
+    cluster.from_node = lambda node, to, frame: is_offer_of_slow_node(node, frame) or send(node, to, frame)
+    cluster.start_node(slow)
+    cluster.start_node(quick)
+
+    def names(boots):
+        return set(map(cluster.map.name_of, boots))
+
+    assert cluster.until(lambda: names(cluster.map.shards[0].replicas) == {primary, quick}, 10_000)
+    cluster.write({"added": "new"})
+    assert names(cluster.map.shards[0].learners) == {slow}
+    del cluster.from_node
+    assert cluster.until(cluster.is_healthy, 60_000)
+
+
 def test_spilled_values_are_not_sent_again():
     cluster = Pair("v" * 20_000, memory_limit_bytes=4 << 20, overflow="disk", history_bytes=65536)
     assert cluster.storage(cluster.away).store.spilled_bytes

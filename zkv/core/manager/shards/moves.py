@@ -6,6 +6,7 @@ necessary (SAFETY 1, 20, 22). No change therefore reduces the number of in-sync 
 
 Each new epoch interrupts the shard briefly and restarts its backfills. For that reason nothing changes while a wanted
 learner is being backfilled, all learners that are ready are promoted together, and backups are never merely reordered.
+The exception is a shard that refuses writes for lack of replicas (`promotion_for_writes`).
 """
 
 from __future__ import annotations
@@ -77,6 +78,20 @@ def next_step(
     if best[0] != replicas[0]:
         return MoveStep(MoveKind.HANDOVER, best)
     return None
+
+
+def promotion_for_writes(shard: Shard, backfilled: AbstractSet[int], min_in_sync: int) -> MoveStep | None:
+    """Return a promotion that lets `shard` accept writes again while other learners are still being backfilled.
+
+    A returning node may lack only the last write, and another one everything. The backfills of the others restart.
+    """
+    if len(shard.replicas) >= min_in_sync:
+        return None
+    ready = tuple(boot for boot in shard.learners if boot in backfilled)
+    unfinished = tuple(boot for boot in shard.learners if boot not in backfilled)
+    if not unfinished or len(shard.replicas) + len(ready) < min_in_sync:
+        return None
+    return MoveStep(MoveKind.PROMOTION, shard.replicas + ready, unfinished)
 
 
 def keeping_primary(step: MoveStep, shard: Shard) -> MoveStep | None:
