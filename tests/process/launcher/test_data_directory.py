@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import re
@@ -286,6 +287,17 @@ def test_foreign_plan_json_is_not_overwritten(tmp_path: Path) -> None:
     spec = ClusterSpec(run_dir=str(tmp_path / "run"), nodes=1, replicas=1, data_dir=str(tmp_path), fresh=True)
     with raises(LaunchError), open_data_dir(spec):
         pass
+
+
+def test_start_names_the_file_of_a_failed_disk_and_suggests_no_other_directory(tmp_path, monkeypatch):
+    file = tmp_path / "server2" / "format"
+    failure = OSError(errno.EIO, "Input/output error", str(file))
+    monkeypatch.setattr("zkv.launcher.files.datadir.check_data", Mock(side_effect=failure))
+    spec = ClusterSpec(run_dir=str(tmp_path / "run"), nodes=2, replicas=2, data_dir=str(tmp_path))
+    with pytest.raises(LaunchError, match="repair its disk") as caught, open_data_dir(spec):
+        pass
+    assert str(file) in str(caught.value)
+    assert "--data-dir" not in str(caught.value)
 
 
 def test_mistaken_restart_neither_empties_cluster_nor_disables_encryption(tmp_path: Path) -> None:

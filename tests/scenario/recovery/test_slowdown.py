@@ -5,6 +5,7 @@ from collections import Counter
 from tests.scenario.managed_cluster import ManagedCluster
 from zkv.core.client.liveness import SLOWDOWN_MS
 from zkv.core.manager import pace
+from zkv.core.manager.membership import delays
 from zkv.core.protocol import wire
 from zkv.core.shardmap import DOWN
 
@@ -118,6 +119,20 @@ def test_node_that_hangs_on_an_overloaded_machine_is_marked_down():
     cluster = CountingCluster()
     cluster.overload()
     assert cluster.failover_ms() < 2 * pace.SLOWDOWN * cluster.settings.dead_ms
+
+
+def test_slowdown_and_margin_together_delay_a_failover_by_a_bounded_factor():
+    cluster = CountingCluster()
+    cluster.overload()
+    node = cluster.nodes["server1"]
+    for pause_ms in (4000, 4000, 12_000, 12_000):
+        node.pause()
+        cluster.advance(pause_ms)
+        node.resume()
+        cluster.advance(2000)
+    assert cluster.map.members[node.boot].state != DOWN
+    slowed_ms = pace.SLOWDOWN * cluster.settings.dead_ms
+    assert 2 * slowed_ms < cluster.failover_ms() <= delays.LIMIT_FACTOR * slowed_ms
 
 
 def test_node_that_pauses_for_a_few_heartbeats_of_a_slowdown_keeps_its_place():

@@ -52,7 +52,11 @@ class PreviousRun:
             self.has_crashed = True
 
         self.is_intact = True
-        """Whether every write of earlier runs is present: the machine has not rebooted, or every write was synced."""
+        """Whether every write of earlier runs is present: the machine has not rebooted, or every write was synced.
+
+        A disk that has failed may still have dropped writes that were not synced. That does no harm here: this only
+        decides whether a backfill can be trusted, and the manager counts one only when it is synced (SAFETY 34).
+        """
         if self.reader.files:
             is_synced = signed_machine == machine or signed_durability == "disk"
             self.is_intact = has_own_extent and is_synced and not self.reader.is_incomplete
