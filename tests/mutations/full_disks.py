@@ -1,4 +1,4 @@
-"""Mutations that break the safety rules of slow, full and failed disks (SAFETY 34, 35, 70, 71)."""
+"""Mutations that break the safety rules of slow, full and failed disks (SAFETY 34, 35, 60, 70, 71)."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from math import inf
 from tests.mutations.registry import disk_mutation, mutation
 from tests.simulator.patch import Patch
 from zkv.core.manager.membership import disk_reports
+from zkv.core.node.memory.budget import Budget
 from zkv.core.node.memory.disk_budget import DiskBudget
 from zkv.core.node.reconfiguration.copy_keeper import CopyKeeper
 from zkv.core.node.replication.commits import Commits
@@ -106,6 +107,12 @@ def rule_71_last_copy_discarded_for_room(patch: Patch) -> None:
 def rule_71_pop_leaves_no_room_for_its_record(patch: Patch) -> None:
     """A full disk accepts every pop, even if it must then refuse the worker's record of the item."""
     patch.set(DiskBudget, "_excess_for", lambda self, demand: inf if demand.pops else demand.excess)
+
+
+@mutation
+def rule_60_pop_leaves_no_room_for_its_record(patch: Patch) -> None:
+    """A full node or quota accepts every pop of a gateway, even if it must then refuse the worker's record."""
+    patch.set(Budget, "has_room_for_record", lambda self: True)
 
 
 @mutation

@@ -125,5 +125,8 @@ PINNED_EVENTS: Final = 256
 
 WHOLE_EXCESS: Final = 1.0
 """The part of the room for workers in a full quota, node or disk that the records of workers may use."""
+POP_EXCESS: Final = 0.75
+"""While more of that room is in use in a node or a quota, a gateway's pop of one item is refused. The rest is for the
+records of the jobs that are already popped."""
 HALF_EXCESS: Final = 0.5
 """For keys that accumulate as jobs run. They must leave room to record a popped job, which would otherwise be lost."""

@@ -132,6 +132,39 @@ def test_rule_71_disk_has_room_for_the_records_of_all_pops_that_it_admits_at_onc
     assert all(site.writer.send([push("unacked")]) == OK for _ in range(popped))
 
 
+def pop_as_gateway(name):
+    return verb("deque.pop_text", True)._replace(key=named(name))
+
+
+def record_with_details(site):
+    """Store more than the popped job, as Celery does. It holds any number of tasks with a countdown in this way."""
+    return site.writer.send([put(f"arq:in-progress:{next(site.numbers)}", VALUE + 400 * b"d")])
+
+
+@pytest.mark.parametrize("workers", [1, 3])
+def test_rule_60_pop_of_a_gateway_is_refused_before_the_records_use_up_their_room(site, workers):
+    for _ in range(7):
+        assert site.writer.send([push("jobs", 10)]) == OK
+    site.crowd()
+    popped = 0
+    while taken := sum(site.writer.send([pop_as_gateway("jobs")]) == OK for _ in range(workers)):
+        assert all(record_with_details(site) == OK for _ in range(taken))
+        popped += taken
+    assert 10 < popped < 70
+
+
+def test_other_pops_and_trims_drain_a_namespace_that_refuses_the_pop_of_a_gateway(monkeypatch):
+    site = Site("quota", monkeypatch)
+    site.writer.send([push("jobs", 80)])
+    site.crowd()
+    while record_with_details(site) == OK:
+        pass
+    assert site.writer.send([pop_as_gateway("jobs")]) == NO_ROOM
+    assert site.writer.send([pop("jobs")]) == OK
+    assert site.writer.send([verb("deque.trim", 0, 10, None)._replace(key=named("jobs"))]) == OK
+    assert site.writer.send([pop_as_gateway("jobs")]) == OK
+
+
 def test_full_disk_refuses_ttls_and_the_other_writes_of_a_transaction_that_pops(monkeypatch):
     site = Site("disk", monkeypatch)
     site.writer.send([push("jobs", JOBS)]), site.writer.send([put("old")])

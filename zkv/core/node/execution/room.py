@@ -57,8 +57,12 @@ def admit_writes(
 
     `holder` is the internal key of their transaction, if that holds locks.
     """
+    if not budgets.is_active:
+        return
+    if staging.pops_job and not staging.may_grow:  # a step that also grows records the job itself
+        _admit_pop_of_job(budgets, keys)
     needs_room = staging.may_grow or (staging.pops and budgets.state.wal.disk.is_full)
-    if not (needs_room and budgets.is_active):
+    if not needs_room:
         return
     growths, transient = staging.node_growths(rows)
     demand = _demand(staging, keys, holder, transient)
@@ -151,6 +155,14 @@ def evict_for_committed(budgets: Budgets, holder: bytes) -> None:
     for budget, growth in _postponed_growths(budgets, holder).items():
         budget.evict_for_committed(growth, _locked_by(budgets.state, holder), holder)
         budget.reservations.confirm(holder)
+
+
+def _admit_pop_of_job(budgets: Budgets, keys: Sequence[Key]) -> None:
+    """Raise `Failed` if a worker would lose the job that it pops from one of `keys`."""
+    for key in keys:
+        for budget in budgets.of(key):
+            if not budget.has_room_for_record():
+                raise _failure(budget.refuse(), budget)
 
 
 def _admit(budgets: Budgets, growths: Mapping[Budget, int], demand: Demand) -> None:

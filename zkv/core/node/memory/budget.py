@@ -3,7 +3,7 @@
 The memory limit, each quota and a full disk are budgets. A subclass says how it measures a write and how it gets room.
 These rules hold for all of them (SAFETY 60, 71):
 
-1. A write whose *growth* is not positive is never refused.
+1. A write whose *growth* is not positive is never refused, except for a pop whose item a worker could not record.
 2. A write that does not fit waits if the budget can get room for it. Otherwise it is refused, and nothing is evicted.
 3. A full budget that cannot evict *lends* a bounded room to moves and to the bookkeeping of workers (see
    `zkv.core.key_rules`). A worker would otherwise lose the job that it has popped.
@@ -21,7 +21,7 @@ from math import inf
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from zkv.core.limits import WHOLE_EXCESS
+from zkv.core.limits import POP_EXCESS, WHOLE_EXCESS
 from zkv.core.node.memory.evictor import WANTED_MS
 from zkv.core.node.memory.growth import leading_sums
 from zkv.core.node.memory.reservations import Reservations, intents_of
@@ -203,6 +203,10 @@ class Budget(ABC):
     def may_put_back(self, growth: int) -> bool:
         """Return whether popped items may return although other writes have taken their room."""
         return self.lends(growth, WHOLE_EXCESS, None)
+
+    def has_room_for_record(self) -> bool:
+        """Return whether a worker that pops a job now can record it afterwards, which takes a little more room."""
+        return self.has_victims or self.borrowed_bytes(0) <= POP_EXCESS * self.worker_bytes
 
     def _excess_for(self, demand: Demand) -> float:
         """Return the part of the room for workers that a write may use."""
