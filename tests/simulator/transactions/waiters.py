@@ -470,7 +470,9 @@ class Waiters:
         sim.counters["outages of waiters"] += 1
         # A client that has never reached the manager knows no node, and backs off to a longer interval between HELLOs.
         needs_map = any(not owner.process.core.map.version for owner in owners)
-        return sim.clock.now_ms + 3 * HELLO_MS + (MANAGER_MAX_MS if needs_map else 0.0)
+        # A client that was cut off during a slowdown has given its lost requests as much more time.
+        slowdown = max(owner.process.core.state.slowdown for owner in owners)
+        return sim.clock.now_ms + 3 * slowdown * HELLO_MS + (MANAGER_MAX_MS if needs_map else 0.0)
 
     def _expect(self, case: Case, limit_ms: float, changes: int) -> None:
         """Run until all waiters of a case have returned. If shards have moved, they get the time of a lost poll too."""
