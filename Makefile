@@ -86,7 +86,7 @@ traces: $(STAMP) ### Run the traces: print each command and what came back, and 
 
 prove: $(STAMP) ## Simulate as many seeds as you give it time for, and report (MINUTES=10 or SEEDS=5000; JOBS=2; MUTATIONS=1)
 	@$(if $(MUTATIONS),$(PY) -m tests.simulator --hunt --seeds 300 --dumps 10 --disks 10,true)
-	@$(PY) -m tests.simulator $(if $(SEEDS),--seeds $(SEEDS),--minutes $(MINUTES)) --first-seed $$(date +%s)00 --dumps 10 --disks 10 --standbys 10 --limiters 10 --transactions 5 --watched 10 --groups 20 --gateway 10 --recipes 10 --loads 20 --users 10 --quotas 10 --bulk 50 --cached 3 --jobs $(JOBS)
+	@$(PY) -m tests.simulator $(if $(SEEDS),--seeds $(SEEDS),--minutes $(MINUTES)) --first-seed $$(date +%s)00 --dumps 10 --disks 10 --standbys 10 --limiters 10 --transactions 5 --watched 10 --groups 20 --gateway 10 --recipes 10 --loads 20 --users 10 --quotas 10 --bulk 50 --cached 3 --joint 2 --jobs $(JOBS)
 
 fuzz: $(STAMP) ### Give each decoder and core a million changed frames (FRAMES=1000000; ten minutes)
 	@$(INSTALL) atheris

@@ -29,6 +29,7 @@ from tests.mutations import (  # noqa: F401  # each registers its mutations
     hosts,
     identity,
     introductions,
+    joint,
     loads,
     missing_keys,
     namespaces,

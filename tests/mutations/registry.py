@@ -35,6 +35,7 @@ transaction_mutation, bulk_mutation, user_mutation = map(_for_variant, ("transac
 watched_mutation, quota_mutation, group_mutation = map(_for_variant, ("watched", "quotas", "groups"))
 cached_mutation, cached_transaction_mutation = map(_for_variant, ("cached", "transactions cached"))
 load_mutation, gateway_mutation, recipe_mutation = map(_for_variant, ("loads", "gateway", "recipes"))
+joint_mutation = _for_variant("transactions joint")
 
 
 @contextmanager

@@ -79,7 +79,7 @@ def rule_06_refusal_not_counted(patch: Patch) -> None:
 @mutation
 def rule_06_unsent_entries_not_orphaned(patch: Patch) -> None:
     """After a refusal, a primary orphans the entries that it has sent, but not those of the current step."""
-    patch.set(Primary, "_orphan_tail", lambda self, shard: self.state.storage.orphan_tails((shard,)))
+    patch.set(Primary, "_orphan_tail", lambda self, shards: self.state.storage.orphan_tails(shards))
 
 
 @mutation

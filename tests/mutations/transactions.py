@@ -232,7 +232,7 @@ def rule_43_several_replies_not_validated(patch: Patch) -> None:
 @transaction_mutation
 def rule_43_several_shards_not_validated(patch: Patch) -> None:
     """The reads in one reply count as one moment, even if they are of several shards."""
-    patch.set(reads, "shows_one_moment", lambda call, shard_map: call.is_one_reply)
+    patch.set(reads, "shows_one_moment", lambda call, shard_map, joint_epoch: call.is_one_reply)
 
 
 @transaction_mutation

@@ -102,6 +102,7 @@ def _parse_parts(context: click.Context, option: click.Parameter, text: str | No
 @_part_option("--users", "Add, change and remove users; some of these seeds have disks or standbys")
 @_part_option("--quotas", "Set, lower and remove quotas; some of these seeds have disks, standbys or transactions")
 @_part_option("--cached", "Add clients that cache their reads")
+@_part_option("--joint", "Begin with joint shards, which part and gather again")
 @_part_option("--bulk", "Scan, expire, collect, copy or evict much data, and count every line of each step")
 @click.option("--parts", metavar="NAME,...", callback=_parse_parts, help="Run these parts, and let the seed add none.")
 @click.option("--first-only", is_flag=True, help="Stop at the first violation.")

@@ -14,6 +14,7 @@ from tests.simulator.variants.cached_run import CachedPart
 from tests.simulator.variants.disk_run import DiskPart
 from tests.simulator.variants.dump_run import DumpPart
 from tests.simulator.variants.group_run import GroupPart
+from tests.simulator.variants.joint_run import JointPart
 from tests.simulator.variants.limiter_run import LimiterPart
 from tests.simulator.variants.load_run import LoadPart
 from tests.simulator.variants.quota_run import QuotaPart
@@ -35,6 +36,7 @@ PARTS: Final[dict[str, type[Part]]] = {
     "gateway": GatewayPart,
     "recipes": RecipePart,
     "cached": CachedPart,
+    "joint": JointPart,
 }
 """The parts in the order that they have in a run. Each may rely on what the earlier ones have prepared."""
 BULK: Final = "bulk"

@@ -266,6 +266,11 @@ def ended_streams_key(shard: int) -> bytes:
     return internal_key(shard, b"ended")
 
 
+def moved_to(shard: int, key: bytes) -> bytes:
+    """Return the internal key that has the same name as `key`, in `shard`."""
+    return internal_key(shard, split_internal(key)[1])
+
+
 def split_internal(key: bytes) -> tuple[int, bytes]:
     """Return the shard and the transaction id of an internal key."""
     end = len(INTERNAL_PREFIX) + _SHARD_BYTES

@@ -87,10 +87,10 @@ class HostPart(Part):
 
     @contextmanager
     def overrides(self) -> Iterator[Patch]:
-        def record(committer: GroupCommitter, shards: int) -> Any:
+        def record(committer: GroupCommitter, shards: int, *, is_joint: bool) -> Any:
             if Host.current is not None and Host.current in self.hosts:
                 self._commit_groups.append((Host.current, committer.group))
-            return run(committer, shards)
+            return run(committer, shards, is_joint=is_joint)
 
         with simulated(self.sim.seed, self.hosts) as patch:
             run = patch.set(GroupCommitter, "run", record)

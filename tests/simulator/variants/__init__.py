@@ -6,6 +6,7 @@
 - `disk_run`: all nodes crash at once and recover from their disks.
 - `dump_run`: dumps and loads run continuously; `dump_clients` has their processes, and `backup_chains` adds increments.
 - `group_run`: consumer groups.
+- `joint_run`: the shards are joint, and part and gather again.
 - `limiter_run`: expiring counters, as rate limiters use them.
 - `load_run`: loads and imports replace live collections, and are interrupted.
 - `operated_cluster`: the operator of the runs with quotas or users.

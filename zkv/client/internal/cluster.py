@@ -9,8 +9,9 @@ from zkv.core.namespaces import is_one_shard
 
 
 def has_one_shard(client: AsyncClient) -> bool:
-    """Return whether all keys of a client are known to be in one shard."""
-    return len(client._get_connection().map.shards) == 1 or is_one_shard(client.namespace)
+    """Return whether all keys of a client are known to be in one shard, or in joint ones."""
+    shard_map = client._get_connection().map
+    return shard_map.is_joint or len(shard_map.shards) == 1 or is_one_shard(client.namespace)
 
 
 async def fewest_backups(client: AsyncClient) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from zkv.client.transactions.footprint import Share, size_on_wire
+from zkv.client.transactions.footprint import Footprint, Share, size_on_wire
 from zkv.core import operations
 from zkv.core.limits import KIB, MIB
 from zkv.core.protocol.steps import Op
@@ -53,6 +53,16 @@ def fits_one_wave(shares: Mapping[int, Share]) -> bool:
         if keys > WAVE_KEYS or size > WAVE_BYTES:
             return False
     return True
+
+
+def fits_one_step(footprint: Footprint) -> bool:
+    """Return whether a footprint is small enough for a joint step, which may be as large as a wave."""
+    if footprint.count > WAVE_KEYS or footprint.size > WAVE_BYTES:
+        return False
+    if CALL_KEYS * footprint.count <= WAVE_KEYS:  # it would fit even if all operations were calls
+        return True
+    calls = sum(step_op.op == operations.COLLECTION for step_op in footprint.ops)
+    return footprint.count + (CALL_KEYS - 1) * calls <= WAVE_KEYS
 
 
 def waves(shares: Mapping[int, Share]) -> Iterator[dict[int, Share]]:

@@ -30,6 +30,9 @@ def check_entries(map: ShardMap, reports: PrimaryReports) -> None:
 def check_change(before: ShardMap, after: ShardMap) -> None:
     """Check that the map `after` may follow the map `before`."""
     assert after.version >= before.version, "the map's version decreased"
+    if after.bond:
+        entries = {(shard.epoch, shard.changed, shard.replicas, shard.learners) for shard in after.shards}
+        assert len(entries) == 1, "joint shards have different entries"
     for number, (old, new) in enumerate(zip(before.shards, after.shards, strict=False)):
         violation = subset_violation(old, new, after.members)
         assert violation is None, f"shard {number}: {violation}"

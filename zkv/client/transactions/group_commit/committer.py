@@ -37,14 +37,14 @@ class GroupCommitter:
         self._is_deciding = False
         self._attempt = attempt.hand_over(self._left_s, self._cleanup_s)
 
-    def run(self, shards: int) -> Procedure[None]:
+    def run(self, shards: int, *, is_joint: bool) -> Procedure[None]:
         """Wait until the group is sealed, commit it, and give each member its outcome."""
         group = self.group
         try:
             try:
                 yield from group.sealed.wait(self._seal_ms)  # until a caller seals it, or its time is up
                 self._shared.groups.seal(group)
-                replies = yield from self._commit(shards)
+                replies = yield from self._commit(shards, is_joint=is_joint)
                 self._deliver(replies)
             except Conflict:
                 self._fail(None)
@@ -61,7 +61,7 @@ class GroupCommitter:
         gather_ms = min(GATHER_MS + GATHER_ROUND_TRIPS * trip_ms, (group.prepare_by_ms - group.opened_ms) / 4)
         return min(group.idle_from_ms + IDLE_MS + trip_ms, group.opened_ms + gather_ms)
 
-    def _commit(self, shards: int) -> Procedure[dict[int, OpResult]]:
+    def _commit(self, shards: int, *, is_joint: bool) -> Procedure[dict[int, OpResult]]:
         """Commit in two phases even in one shard, so that the keys are locked before the members are bound."""
         group = self.group
         attempt = self._attempt
@@ -80,7 +80,7 @@ class GroupCommitter:
         try:
             # The home's keys are free first, and most members depend on its node anyway.
             home = max(shares, key=lambda shard: len(shares[shard].ops))
-            prepared = yield from attempt.prepare(shares, home)
+            prepared = yield from attempt.prepare(shares, home, is_joint=is_joint)
         except Conflict:
             for shard in shares.keys() & attempt.contended:
                 self._shared.hot_keys.add(shares[shard].keys)

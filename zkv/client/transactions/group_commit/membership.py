@@ -106,7 +106,8 @@ class Membership:
             new = groups.join(member, pending.reads, may_open=may_open, has_locks=attempt.has_locks)
             if new:  # it has opened a group; if it has joined one, only `member.group` is set
                 committer = GroupCommitter(new, shared, attempt, self._new_id)
-                has_started = yield Detach(committer.run(self._contender.shards))
+                contender = self._contender
+                has_started = yield Detach(committer.run(contender.shards, is_joint=contender.joint_epoch != 0))
                 if not has_started:
                     self._contender.may_join = False
                     groups.leave(member)

@@ -106,6 +106,7 @@ def status(
         "stalls": list(reports.stalls),
         "map_version": map.version,
         "shards": settings.shards,
+        "joint": map.is_joint,
         "replicas": settings.replicas,
         "min_in_sync": settings.min_in_sync,
         "ack": settings.ack,

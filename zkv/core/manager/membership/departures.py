@@ -37,6 +37,14 @@ class Departures:
         """Return the departures of the missing nodes, oldest first."""
         return [departure for departure in self._by_name.values() if departure.is_missing]
 
+    def count_expected(self, members: Mapping[int, Member]) -> int:
+        """Return the number of nodes that the cluster has if the missing ones return, and the draining ones leave."""
+        names = {departure.member.name for departure in self.missing()}
+        for member in members.values():
+            if not member.draining and (member.state == UP or member.name not in self._by_name):
+                names.add(member.name)
+        return len(names)
+
     def forget(self, name: str) -> bool:
         """Stop expecting the node `name`, and return whether it is known to have departed."""
         if name in self._by_name and self._by_name[name].is_missing:

@@ -3,6 +3,7 @@
 - `reconfigure`: the changes that must follow at once when members fail or return.
 - `balancing`: the scheduler, together with everything that influences its target.
 - `scheduler`: the target placement, and the throttling of moves towards it.
+- `joint`: keeps joint shards alike, and decides when shards gather and part.
 - `move_budget`: how many bytes may be moving to a node.
 - `moves`: the next change of one shard towards its target.
 - `planned_stops`: the nodes that are stopping as planned, or are awaited afterwards.

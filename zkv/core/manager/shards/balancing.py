@@ -66,7 +66,7 @@ class Balancing:
         Return the weight factors if they have changed. `health` is called only if the decision depends on it.
         """
         roster = self._roster
-        busy = self._must_wait(settings, health)
+        busy = bool(map.bond) or self._must_wait(settings, health)  # joint shards cannot move one by one
         nodes = roster.eligible_members()
         is_spreading = self.outliers.move is not None
         changed = self.pressure.update(

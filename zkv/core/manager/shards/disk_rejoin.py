@@ -3,7 +3,7 @@
 When all replicas of a shard are gone, its entry in the map stays unchanged and so records which processes held all of
 its data. A node that starts with the data of one of them may take that replica's place. The manager waits briefly for
 the others, and then chooses the nodes with the highest position. The rest are backfilled from them like any new
-replica.
+replica. Joint shards resume all at once, and only on nodes that have all of them (SAFETY 76).
 
 An incomplete copy, whose WAL has gaps or was not written to the end, is used only if an operator adopts it (SAFETY 67).
 A copy that was restored from a backup is used only if no replica can still return with its own WAL, which may be far
@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 from zkv.core.epochs import epoch_after_backup, first_epoch
 from zkv.core.manager.membership.departures import Departures
+from zkv.core.manager.shards.joint import alike
 from zkv.core.manager.shards.reconfigure import next_entry
 from zkv.core.manager.shards.stale_offers import Offer, StaleOffers
 from zkv.core.manager.shards.starting_shards import expected_after_restart
@@ -69,16 +70,30 @@ class DiskClaim(NamedTuple):
     disk_nodes: int
     """As in `Join`, or 0."""
 
+    def has_all(self, shards: Iterable[int]) -> bool:
+        """Return whether the node has a copy of each of `shards`."""
+        return all(map(self.positions.__contains__, shards))
+
+    def progress(self, shards: Iterable[int]) -> tuple[int, ...]:
+        """Return a value that is greater if the copies of `shards` have more writes, and equal only if they are."""
+        positions = [self.positions[number] for number in shards]
+        return sum(positions), *positions
+
 
 def _was_in_sync(claim: DiskClaim, replicas: AbstractSet[int]) -> bool:
     """Return whether the claimed data is that of one of a shard's last in-sync `replicas` (SAFETY 35)."""
     return not replicas.isdisjoint(claim.formers)
 
 
-def _furthest_copies(positions: Mapping[int, int]) -> list[int]:
-    """Return the nodes with the newest write, given the position of each by boot id (SAFETY 37)."""
-    furthest = max(positions.values())
-    return [boot for boot, position in positions.items() if position == furthest]
+def _furthest_copies(progress: Mapping[int, tuple[int, ...]]) -> list[int]:
+    """Return the nodes with the newest write, given the `DiskClaim.progress` of each by boot id (SAFETY 37)."""
+    furthest = max(progress.values())
+    return [boot for boot, own in progress.items() if own == furthest]
+
+
+def _resuming_together(map: ShardMap, lost: Sequence[int]) -> list[Sequence[int]]:
+    """Return the `lost` shards in groups, each of which must resume on the same nodes (SAFETY 76)."""
+    return [range(len(map.shards))] if map.bond else [(number,) for number in lost]
 
 
 class DiskRejoin:
@@ -220,19 +235,19 @@ class DiskRejoin:
         has_absent = bool(expected_after_restart(members))
         all_reported = self._have_all_reported(members, fresh, awake_ms)
         load = Counter(shard.primary for shard in map.shards)
-        for number in lost:
-            shard = map.shards[number]
-            replicas = {*shard.replicas, *backfilled.get(number, ())}
+        for numbers in _resuming_together(map, lost):
+            first = numbers[0]
+            shard = map.shards[first]
+            replicas = {*shard.replicas, *backfilled.get(first, ())}
             returned = {
-                boot: claim.positions[number]
+                boot: claim
                 for boot, claim in self._claims.items()
-                if boot in fresh and number in claim.positions and _was_in_sync(claim, replicas)
+                if boot in fresh and _was_in_sync(claim, replicas) and claim.has_all(numbers)
             }
             if not returned or not self._may_resume(replicas, returned, members, awake_ms):
                 continue
             if has_absent and self._awaits_newer_map(returned, awake_ms):
                 continue
-            latest = max(returned.values(), default=0)
             complete = {boot: returned[boot] for boot in returned if self._is_complete(boot, replicas, members)}
             if not complete:
                 continue
@@ -240,20 +255,24 @@ class DiskRejoin:
                 # Only backups have returned, and they are the last resort.
                 if self._may_be_complete(replicas, members, fresh):
                     continue
-                if self.may_be_outdone(number, shard, complete, members, settings, all_reported=all_reported):
+                if any(
+                    self.may_be_outdone(at, map.shards[at], complete, members, settings, all_reported=all_reported)
+                    for at in numbers
+                ):
                     continue
-            chosen = _furthest_copies(complete)
+            chosen = _furthest_copies({boot: claim.progress(numbers) for boot, claim in complete.items()})
             chosen.sort(key=lambda boot: (load[boot], boot))
             load[chosen[0]] += 1
-            entry = next_entry(shard, version, members, active[number], tuple(chosen))
+            entry = next_entry(shard, version, members, active[first], tuple(chosen))
             # If the manager's state is stale, the data may come from a later epoch than the map shows.
+            latest = max(claim.positions[at] for claim in returned.values() for at in numbers)
             epoch = max(entry.epoch, wire.epoch_of(latest) + 1, first_epoch(wall_ms))
             if any(self._claims[boot].is_restored for boot in chosen):
                 epoch = epoch_after_backup(epoch, wall_ms)
-            changes[number] = entry._replace(epoch=epoch)
+            changes[first] = entry._replace(epoch=epoch)
         if changes:
             self.is_map_unconfirmed = False
-        return changes
+        return alike(map, changes)
 
     def detect_rollbacks(
         self, map: ShardMap, lost: Sequence[int], members: Mapping[int, Member], active: Sequence[int]
@@ -284,7 +303,7 @@ class DiskRejoin:
         self,
         number: int,
         shard: Shard,
-        returned: Mapping[int, int],
+        returned: Collection[int],
         members: Mapping[int, Member],
         settings: ClusterSettings,
         *,
@@ -297,7 +316,7 @@ class DiskRejoin:
         claims = [self._claims[boot] for boot in returned]
         if any(claim.disk_version >= shard.changed for claim in claims):
             return False  # every other node had left the shard before that backup was made
-        furthest = max(returned.values())
+        furthest = max(claim.positions[number] for claim in claims)
         if any(offer.copy.position > furthest for offer in self._stale.of(number, members)):
             return True
         if self.has_unreported_copy(number, shard, members):

@@ -15,7 +15,7 @@ when the transaction is applied.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from itertools import chain, islice, repeat
+from itertools import chain, islice
 from typing import Final
 
 from zkv.core.keys import split_internal
@@ -35,12 +35,12 @@ from zkv.core.protocol.steps import Intent
 CAUSES_OF_WAITING: Final = WAITS_FOR_ROOM, WAITS_FOR_QUOTA
 
 
-def use_keys(expiration: Expiration, budgets: Budgets, shard: int, keys: Sequence[Key]) -> bool:
+def use_keys(expiration: Expiration, budgets: Budgets, shards: Sequence[int], keys: Sequence[Key]) -> bool:
     """Expire these entries if they are due, and mark them as used. Return False if one is due but locked."""
-    if expiration.is_behind and not expiration.expire_on_access(repeat(shard, len(keys)), keys):
+    if expiration.is_behind and not expiration.expire_on_access(shards, keys):
         return False
     if budgets.is_active:
-        budgets.record_access(repeat(shard), keys)
+        budgets.record_access(shards, keys)
     return True
 
 

@@ -26,6 +26,7 @@ from typing import Final, NamedTuple
 
 from zkv.core import operations
 from zkv.core.key_names import is_line
+from zkv.core.keys import moved_to
 from zkv.core.node.execution.order import RequestOrder, named_keys
 from zkv.core.node.locks.blockers import Blocker, has_outdated_version
 from zkv.core.node.replication.primary import Primary
@@ -35,7 +36,7 @@ from zkv.core.node.requests.request import ClientRequest
 from zkv.core.node.storage.locks import Claim, Key
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import user_of
-from zkv.core.protocol.steps import wait_limit_ms
+from zkv.core.protocol.steps import TransactionStep, wait_limit_ms
 from zkv.core.shares import Shares
 
 MARGIN_MS: Final = 50.0
@@ -152,6 +153,25 @@ class LockQueue:
         if locks.find(shard, key) is not None:
             return False  # its transaction already holds locks here
         return self.has_precedence(shard, key, claim)
+
+    def first_blocked(self, op: int | bytes, key: bytes, step: TransactionStep) -> tuple[int, Claim] | None:
+        """Return the lowest shard in which a joint step is blocked, with its claim there, or None.
+
+        The step waits only in that shard. If it had precedence in a higher one, a transaction that locks its shards in
+        ascending order could hold the first, and wait for this step in the second.
+        """
+        assert step.shards is not None
+        locks = self._locks
+        if not locks.held:
+            if not (locks.by_shard or self._by_shard):
+                return None
+            spanned = step.shards.values()
+            if locks.by_shard.keys().isdisjoint(spanned) and self._by_shard.keys().isdisjoint(spanned):
+                return None
+        for shard, claim in Claim.by_shard(step.home, step).items():
+            if self.blocks_step(op, shard, name_in(shard, op, key), claim):
+                return shard, claim
+        return None
 
     def has_precedence(self, shard: int, key: bytes, claim: Claim) -> bool:
         """Return whether a request waits for a part of `claim`, and goes before the transaction `key`."""
@@ -388,6 +408,14 @@ class LockQueue:
         place.claims = claims
         for shard, _ in claims:
             self._by_shard.setdefault(shard, {})[place] = None
+
+
+def name_in(shard: int, op: int | bytes, key: bytes) -> bytes:
+    """Return the name under which the joint step `key` asks for locks in `shard`.
+
+    A LOCK has none yet, and its place has the name of its record. An ATOMIC may have an intent in that shard.
+    """
+    return key if op == operations.LOCK else moved_to(shard, key)
 
 
 def _waits_in_line(blocker: Blocker) -> bool:

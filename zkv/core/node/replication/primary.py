@@ -407,18 +407,23 @@ class Primary:
         """Stop serving `shard`, because a replica with a newer epoch has refused its entries (SAFETY 6)."""
         if shard not in self.active:
             return
-        self._orphan_tail(shard)
+        shards = self._bound_to(shard)
+        self._orphan_tail(shards)
         self.state.cache_leases.end_generation()  # recalls all keys that clients cache (SAFETY 65)
-        self.active.discard(shard)
-        self.deactivated.add(shard)
-        self.fenced.add(shard)
-        self.replies.block({shard})
+        self.active -= shards
+        self.deactivated |= shards
+        self.fenced |= shards
+        self.replies.block(shards)
 
-    def _orphan_tail(self, shard: int) -> None:
-        """Keep the uncommitted entries of `shard` in its tail, whatever its group commits from now on (SAFETY 6)."""
+    def _bound_to(self, shard: int) -> set[int]:
+        """Return the active shards whose epochs change with that of `shard`, including itself (SAFETY 76)."""
+        return set(self.active) if self.state.map.bond else {shard}
+
+    def _orphan_tail(self, shards: set[int]) -> None:
+        """Keep the uncommitted entries of `shards` in their tails, whatever their group commits later (SAFETY 6)."""
         # Flush first: this step's entries are not in a tail yet, and must be orphaned with the others.
         self.flush()
-        self._storage.orphan_tails((shard,))
+        self._storage.orphan_tails(shards)
 
     def suspend(self, shards: set[int]) -> None:
         """Stop serving `shards`, whose epoch has changed, and hold their replies until they are activated again."""

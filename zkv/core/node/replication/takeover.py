@@ -255,8 +255,13 @@ class Takeovers:
             and self.has_outlasted_caches(takeover)
             and self._is_logged(takeover)
         ]
-        if ready:
+        if ready and self._may_begin_alone(ready):
             self._activate(ready)
+
+    def _may_begin_alone(self, shards: Sequence[int]) -> bool:
+        """Return whether `shards` may be activated now. Joint ones are activated all at once (SAFETY 76)."""
+        shard_map = self.state.map
+        return not shard_map.bond or len(shards) == len(shard_map.shards)
 
     def reconcile(self, takeover: Takeover) -> None:
         """Adopt the longest tail and determine the entries that each replica lacks (SAFETY 16)."""

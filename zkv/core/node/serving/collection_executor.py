@@ -114,7 +114,7 @@ class CollectionExecutor:
             self._joined.make_way(key, request.values[at])
         # Eviction must know which keys are used, and an entry that is due must expire before the call sees it.
         must_note_access = self.budgets.is_active or self.expiration.is_behind
-        if must_note_access and not use_keys(self.expiration, self.budgets, shard, [key]):
+        if must_note_access and not use_keys(self.expiration, self.budgets, [shard], [key]):
             raise Failed(wire.BUSY)  # the key is due to expire, but locked
         if request.op == operations.DRAFT:
             return self._packed(self._continue_draft(request.client, shard, key, request.values[at]))

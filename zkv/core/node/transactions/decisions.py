@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from zkv.core import operations
+from zkv.core.keys import moved_to
 from zkv.core.node.execution import room
 from zkv.core.node.execution.staging import Failed
 from zkv.core.node.locks.blockers import Blocker, any_prepared, writers_under
@@ -71,7 +72,21 @@ class Decisions:
         self.state.stats.commits += 1
         record = key, Intent(COMMITTED, shard, own.intent.participants).packed(), 0
         self.unreported[shard, key] = shard
-        return self.writes.apply(writer, shard, [*own.intent.rows, record], self.writes.next_version(shard))
+        version = self.writes.apply(writer, shard, [*own.intent.rows, record], self.writes.next_version(shard))
+        if self.state.map.is_joint:
+            self._finish_joint(shard, key, own.intent.participants)
+        return version
+
+    def _finish_joint(self, home: int, key: bytes, participants: Sequence[int]) -> None:
+        """Finish the participants of a record that has just been committed, as far as this step has time.
+
+        Joint shards commit in order, so no replica has these writes without the decision (SAFETY 76).
+        """
+        for shard in participants:
+            name = moved_to(shard, key)
+            own = self._locks.find(shard, name)
+            if own is not None and own.is_prepared and own.intent.home == home and self.writes.has_time_for(own):
+                self.finish(RESOLVER, shard, name)
 
     def finish(self, writer: Writer, shard: int, key: bytes) -> int | None:
         """Apply and delete an intent. Return the version of the first write, if any."""
