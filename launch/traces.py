@@ -82,9 +82,7 @@ class Shell:
 
     def start(self, nodes: int, replicas: int) -> None:
         """Start the cluster that the following commands use, and check the keys of the earlier traces."""
-        # So few nodes would get one shard, which the larger clusters of the later traces would keep.
-        shards = " --shards 1024" if nodes <= replicas else ""
-        self.run(f"{LAUNCH} --nodes {nodes} --rep {replicas}{shards} --detach")
+        self.run(f"{LAUNCH} --nodes {nodes} --rep {replicas} --detach")
         if self.latest:
             kept = {key: value for key, (value, _) in self.get(*self.latest).items()}
             check(kept == self.latest, "the keys of the earlier traces have kept their values")

@@ -58,8 +58,7 @@ services:
 
   manager:
     <<: *zkv
-    # One shard is fastest while each node holds all keys. To add nodes later, remove --shards before the first start.
-    command: zkv manager --bind tcp://0.0.0.0:5550 --state-dir /data/manager --nodes 3 --replicas 3 --shards 1
+    command: zkv manager --bind tcp://0.0.0.0:5550 --state-dir /data/manager --nodes 3 --replicas 3 --joint-shards auto
     environment:
       <<: *variables
       ZKV_MANAGER_AMEND: "true"  # applies the options that you change above, but does not undo `zkv admin set`

@@ -1,6 +1,6 @@
-"""A pytest plugin that gives the clusters of tests five nodes and 1,024 shards, unless a test names other numbers.
+"""A pytest plugin that gives the clusters of tests five nodes and spread shards, unless a test asks for others.
 
-A user's small cluster gets one shard (`zkv.launcher.layout`). Most tests use small clusters only because they start
+A user's small cluster gets joint shards (`zkv.launcher.layout`). Most tests use small clusters only because they start
 quickly, and would then no longer cover calls across shards. The marker `default_layout` gives a test the user's
 defaults. It does not affect the fixtures of a wider scope than the test.
 
@@ -16,14 +16,14 @@ import pytest
 from zkv.core.settings import ClusterSettings
 from zkv.launcher import layout
 
-_USUAL = {"default_nodes": layout.default_nodes, "gets_one_shard": layout.gets_one_shard}
+_USUAL = {"default_nodes": layout.default_nodes, "gets_joint_shards": layout.gets_joint_shards}
 
 
 @pytest.fixture(scope="session", autouse=True)
 def _many_shards() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(layout, "default_nodes", lambda **options: ClusterSettings().nodes)
-        patch.setattr(layout, "gets_one_shard", lambda spec: False)
+        patch.setattr(layout, "gets_joint_shards", lambda spec: False)
         yield
 
 

@@ -123,8 +123,8 @@ def status(json_: bool, run_dir: Path | None) -> None:
 New nodes are named with the next free numbers. They join the cluster and receive their share of the shards while it
 keeps serving; with --shard-map, they receive the shards that the file assigns. `zkv admin drain` removes a node.
 
-If the cluster has one shard, only as many nodes hold data as there are replicas. `zkv admin set --replicas K` raises
-that number. To spread the keys over more nodes, stop the cluster and start it with --shards 1024.
+Joint shards are spread once there are more nodes than replicas, and transactions then cost more. A drain gathers them
+again.
 
 Examples:
 
@@ -196,6 +196,12 @@ def add(
     if not json_:
         for node in nodes:
             echo(f"{node['name']} listens on {node['endpoint']} (pid {node['pid']})")
+    if reply.get("spreads"):
+        echo(
+            "The shards will be spread over all nodes, so a transaction will take several rounds of messages instead "
+            "of one. `zkv admin drain` gathers them again.",
+            err=json_,
+        )
     if reply["note"]:
         echo(f"Warning: {reply['note']}.", err=True)
     try:

@@ -1,8 +1,4 @@
-"""Chooses the numbers of nodes and shards of a new cluster, if the user gives none.
-
-If a cluster has no more nodes than replicas, each node holds all keys whatever the number of shards. One shard is then
-faster, because a call on several keys needs one primary and one sync. One shard cannot use further nodes, however, so a
-cluster that has more, or is expected to grow, gets many shards.
+"""Chooses the number of nodes of a new cluster and whether its shards are joint, if the user does not.
 
 The defaults in `ClusterSettings` are not affected. They apply to a manager that is started by hand, which cannot know
 where its nodes will run, and to stored clusters, whose plans omit the settings that have those values.
@@ -10,14 +6,15 @@ where its nodes will run, and to stored clusters, whose plans omit the settings 
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from zkv.core.settings import ClusterSettings
 from zkv.launcher.spec import Autoscale, ClusterSpec
-from zkv.text.render import counted
 
 DEFAULT_NODES: Final = 3
-MANY_SHARDS: Final = ClusterSettings().shards
+GROWN_SETTINGS: Final = {"shards": ClusterSettings().shards, "joint_shards": "auto"}
+"""What a start gives to a cluster that has outgrown its one shard."""
 
 
 def default_nodes(*, replicas: int | None, zones: int, weights: int, autoscale: Autoscale | None) -> int:
@@ -33,35 +30,34 @@ def default_nodes(*, replicas: int | None, zones: int, weights: int, autoscale: 
     return nodes
 
 
-def gets_one_shard(spec: ClusterSpec) -> bool:
-    """Return whether a new cluster with this spec gets one shard instead of `MANY_SHARDS`."""
-    if "shards" in spec.settings or spec.shard_map is not None:
-        return False  # the user has chosen the number
-    if spec.remote is not None or spec.autoscale is not None:
+def gets_joint_shards(spec: ClusterSpec) -> bool:
+    """Return whether a new cluster gets `joint_shards` "auto". On one machine, spreading gains little speed."""
+    if "shards" in spec.settings or "joint_shards" in spec.settings or spec.shard_map is not None:
+        return False  # the user has chosen the layout
+    return spec.remote is None and spec.autoscale is None
+
+
+def outgrows_one_shard(spec: ClusterSpec, previous: Mapping[str, Any]) -> bool:
+    """Return whether a start of the `previous` cluster has nodes that it can use only with `GROWN_SETTINGS`."""
+    if spec.settings.get("shards") != 1 or "shards" in spec.given_numbers:
         return False
-    return spec.nodes <= spec.replicas
+    if spec.remote is not None or spec.shard_map is not None or spec.restore:
+        return False
+    if "options" not in previous or previous.get("resizing"):
+        return False  # this start must first complete an earlier one
+    most_nodes = spec.nodes if spec.autoscale is None else max(spec.nodes, spec.autoscale.high)
+    return most_nodes > spec.replicas
 
 
-def note_on_idle_nodes(spec: ClusterSpec, nodes: int, current_replicas: int | None = None) -> str | None:
-    """Return a message if some of so many `nodes` would hold no data because the cluster has one shard.
-
-    `current_replicas` takes the place of the spec's number, which `zkv admin set` may have changed.
-    """
-    replicas = current_replicas or spec.replicas
+def note_on_one_shard(spec: ClusterSpec, nodes: int, replicas: int) -> str | None:
+    """Return the step after which so many `nodes` all hold data, if the cluster's one shard prevents that."""
     if spec.settings.get("shards") != 1 or spec.shard_map is not None or nodes <= replicas:
         return None
-    flag = f"--shards {MANY_SHARDS}"
+    shards = GROWN_SETTINGS["shards"]
     if spec.remote is not None:
         step = "copy the cluster into more shards with `zkv admin reshard`"
     elif spec.data_dir is None:
-        step = f"start a new cluster with {flag} (in Python: shards={MANY_SHARDS})"
+        step = "start a new cluster"
     else:
-        step = f"run `zkv stop`, and then `zkv start {flag}` (in Python: shards={MANY_SHARDS}, reshard=True)"
-    note = (
-        f"the cluster has one shard and {counted(replicas, 'replica')}, so {nodes - replicas} of its {nodes} nodes "
-        "will hold nothing unless another fails or is drained."
-    )
-    advisable = min(nodes, ClusterSettings().replicas)
-    if replicas < advisable:
-        note += f" To keep {advisable} replicas of each key, run `zkv admin set --replicas {advisable}`."
-    return f"{note} To spread the keys over all nodes, {step}"
+        step = f"run `zkv stop`, and then `zkv start --shards {shards}` (in Python: shards={shards}, reshard=True)"
+    return f"the cluster has one shard, which only {replicas} of its {nodes} nodes can hold. To use them all, {step}"

@@ -106,8 +106,8 @@ class LocalCluster:
         """Start the cluster.
 
         `nodes` defaults to 3, or to as many as the other options need. `replicas` is the number of replicas of each
-        key; it defaults to 3, or to the number of nodes if that is lower. The setting `shards` defaults to 1 if there
-        are no more nodes than replicas and `autoscale` is off, and otherwise to 1024 (docs/operating/sizing.md).
+        key; it defaults to 3, or to the number of nodes if that is lower. The setting `joint_shards` defaults to
+        "auto" unless you give `shards` or `autoscale` (docs/operating/sizing.md).
 
         `zones` and `weights` are assigned to the nodes round-robin. `memory_limit` limits the entries of each node, in
         bytes or as text such as `"256MiB"`. `shard_map` names a JSON file that assigns shards to nodes; the cluster
@@ -228,7 +228,7 @@ class LocalCluster:
                 self._run_dir.remove()
             raise
         try:
-            if reshard and built.previous and built.has_other_shards:
+            if (reshard or built.outgrows) and built.previous and built.has_other_shards:
                 from zkv.launcher.resharding.change import change_shards
 
                 change_shards(built.spec, built.previous, lambda _: None)
@@ -420,8 +420,8 @@ class LocalCluster:
         in bytes or as text such as "256MiB", and defaults to the cluster's limit. With `wait`, return only when the
         nodes hold their share of the replicas and no shard is moving.
 
-        If the cluster has one shard, only as many nodes hold data as there are replicas. A RuntimeWarning says so,
-        unless you have given `shards` yourself.
+        Joint shards are spread once there are more nodes than replicas, and transactions then cost more. If the cluster
+        has only one shard, a RuntimeWarning says how to use the further nodes, unless you have given `shards` yourself.
 
         Raises UsageError or LaunchError, and with `wait` also TimedOut or ManagerUnreachable.
         """

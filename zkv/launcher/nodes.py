@@ -21,7 +21,7 @@ from zkv.errors import LaunchError
 from zkv.launcher.backoff import Backoff
 from zkv.launcher.control.channel import ControlReply
 from zkv.launcher.files.logfile import Announce
-from zkv.launcher.layout import note_on_idle_nodes
+from zkv.launcher.layout import note_on_one_shard
 from zkv.launcher.processes import Process
 from zkv.launcher.spec import ClusterSpec, NodeTraits, node_names
 from zkv.runtime.parent_process import EXIT_DISK
@@ -86,6 +86,7 @@ class Nodes:
         """`start(name, traits)` starts a process or raises LaunchError. The other callbacks are the supervisor's."""
         self._spec = spec
         self._replicas = spec.replicas
+        self._was_joint = False
         self._start = start
         self._call_later = call_later
         self._announce = announce
@@ -178,9 +179,10 @@ class Nodes:
         """Reply once all these nodes are listening, or with an error if one exits before that."""
         self._additions.append(_Addition(reply, names, set(names)))
 
-    def record_replicas(self, replicas: int) -> None:
-        """Record the manager's number of replicas, which decides whether an added node will hold data."""
-        self._replicas = replicas
+    def record_layout(self, status: dict[str, Any]) -> None:
+        """Record the manager's status from before an addition, which says what the new nodes will change."""
+        self._replicas = status["replicas"]
+        self._was_joint = bool(status.get("joint"))
 
     def on_ready(self, child: Process) -> None:
         """Handle a node that has started listening."""
@@ -202,8 +204,9 @@ class Nodes:
                 addition.reply.error(why + _started_suffix(started), nodes=self._rows_of(started))
             else:
                 running = sum(node.state in ("up", "respawning") for node in self._nodes.values())
-                note = note_on_idle_nodes(self._spec, running, self._replicas)
-                addition.reply.ok(nodes=self._rows_of(started), note=note)
+                note = note_on_one_shard(self._spec, running, self._replicas)
+                spreads = self._was_joint and running > self._replicas
+                addition.reply.ok(nodes=self._rows_of(started), note=note, spreads=spreads)
 
     def _rows_of(self, names: list[str]) -> list[dict[str, Any]]:
         rows = {row["name"]: row for row in self.rows()}

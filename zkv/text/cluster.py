@@ -66,8 +66,9 @@ def status_text(status: Mapping[str, Any]) -> str:
 def headline(status: Mapping[str, Any]) -> str:
     """Return the first line of the status: health, shards, replicas, map version, and the manager's version of zkv."""
     version = f", zkv {as_text(status['version'])}" if "version" in status else ""
+    shards = counted(status["shards"], "joint shard" if status.get("joint") else "shard")
     return (
-        f"{shown_health(status)}: {counted(status['shards'], 'shard')}, {counted(status['replicas'], 'replica')}, "
+        f"{shown_health(status)}: {shards}, {counted(status['replicas'], 'replica')}, "
         f"map version {short_version(status['map_version'])}{version}"
     )
 
@@ -160,7 +161,7 @@ def _missing_nodes(status: Mapping[str, Any]) -> list[str]:
 
 
 def _empty_nodes(status: Mapping[str, Any]) -> list[str]:
-    """Return a line if some nodes hold nothing, because there are fewer replicas than nodes."""
+    """Return a line if some nodes hold nothing, because there are too few shards."""
     from zkv.core.manager.event_log import join_names
 
     staying = [node for node in status["nodes"] if node["state"] == "up" and not node["draining"]]
@@ -171,7 +172,7 @@ def _empty_nodes(status: Mapping[str, Any]) -> list[str]:
     size = f"{counted(status['shards'], 'shard')} with {counted(status['replicas'], 'replica')}"
     return [
         f"{join_names(empty)} {'holds' if len(empty) == 1 else 'hold'} nothing, because the cluster has only {size}: "
-        f"`zkv admin set --replicas {max(status['replicas'] + 1, min(3, len(staying)))}` keeps the data on more nodes"
+        "`zkv stop` and `zkv start --shards 1024` spread the keys (docs/operating/resharding.md)"
     ]
 
 

@@ -56,13 +56,14 @@ Examples:
   zkv admin set --memory-limit 512MiB --eviction lru --yes
   zkv admin set --replicas 3                         keep three replicas of each key; needs three nodes
   zkv admin set --min-in-sync 1                      accept writes that only one replica has
+  zkv admin set --joint-shards never                 let every node serve a part of the keys
 """,
 )
 @_live_options
 @yes_option
 @slow_admin_options
 def set_settings(manager: str | None, timeout: float, json_: bool, yes: bool, **options: Any) -> None:
-    """Change the replicas, the memory limit or the eviction policy of a running cluster.
+    """Change the replicas, the memory limit, the eviction policy or the joint shards of a running cluster.
 
     To limit one namespace, use `zkv admin namespace set`.
     """
@@ -91,6 +92,8 @@ def set_settings(manager: str | None, timeout: float, json_: bool, yes: bool, **
         words.append(f"--replicas {new.replicas}")
     if "replicas" in changes or "min_in_sync" in changes or not changes:
         words.append(f"--min-in-sync {new.min_in_sync}")
+    if "joint_shards" in changes or not changes:
+        words.append(f"--joint-shards {new.joint_shards}")
     show(" ".join(words))
     if new.replicas > old.replicas:
         echo("The new replicas are being filled in the background; `zkv status` shows the progress.")

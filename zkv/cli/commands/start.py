@@ -185,7 +185,7 @@ def start(
             log_output(context, spec.logs)
         # ZKV_SHARDS may be meant for new clusters, so only the flag asks for a change.
         is_asked = context.get_parameter_source("shards") is ParameterSource.COMMANDLINE
-        if is_asked and built.previous and built.has_other_shards:
+        if (is_asked or built.outgrows) and built.previous and built.has_other_shards:
             from zkv.cli.common.signals import exit_on_signal
             from zkv.launcher.resharding.change import change_shards
 

@@ -51,8 +51,9 @@ are not given keep their values from the last start on this data, except for tho
 --insecure and --durability. Use --fresh to start empty, and --restore to start from a copy or backup. With another
 number of --shards, the start first copies all data into a new cluster.
 
-A new cluster on this machine gets one shard if it has no more nodes than replicas and does not autoscale. That is
-the fastest layout, but further nodes cannot share its data. Any other new cluster gets 1024 shards.
+A new cluster has 1024 shards. On this machine, it gets --joint-shards auto unless you give --shards, --shard-map or
+--autoscale. A stored cluster with one shard gets 1024 if it has more nodes than replicas, unless you have given
+--shards 1.
 
 The cluster has a secret, which authenticates and encrypts all connections. Your own commands and programs on this
 machine find it by themselves.
@@ -156,7 +157,7 @@ _OPTIONS: Final[tuple[Callable[[Any], Any], ...]] = (
         show_envvar=True,
         metavar="S",
         help="Number of shards that keys are hashed to. A change needs downtime.  [default: as at the last start, or "
-        "1 if there are no more nodes than replicas, or 1024; always 1024 with --autoscale or --on]",
+        "1024]",
     ),
     click.option(
         "--bind",

@@ -92,7 +92,7 @@ def _add(supervisor: Controllable, request: dict[str, Any], reply: ControlReply)
         reply.error(f"the cluster is {supervisor.phase}: try again when it is running")
         return
     supervisor.manager_link.request(
-        lambda link: link.status()["replicas"], supervisor.nodes.record_replicas, on_refused=lambda _: None
+        lambda link: link.status(), supervisor.nodes.record_layout, on_refused=lambda _: None
     )
     try:
         names = supervisor.nodes.add(count, zone, weight, limit)

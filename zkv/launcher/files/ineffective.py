@@ -34,8 +34,9 @@ def ineffective_options(given: Options, spec: ClusterSpec, *, has_data_dir: bool
     if spec.autoscale is None:
         for name in given.autoscale_times or ():
             yield f"--autoscale-{name.removesuffix('_s')} has no effect without --autoscale"
-    if given.weights and settings.shards == 1 and spec.nodes <= spec.replicas:
-        yield "--weights has no effect, because each node holds the cluster's one shard: give more --nodes and --shards"
+    has_one_primary = settings.shards == 1 or settings.joint_shards == "auto"
+    if given.weights and has_one_primary and spec.nodes <= spec.replicas:
+        yield "--weights has no effect while each node holds all shards, and one serves them: give more --nodes"
     directory = spec.remote.directory if spec.remote else spec.data_dir
     if has_data_dir and not directory:
         yield "--data-dir stores nothing with --durability none"

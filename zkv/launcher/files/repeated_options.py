@@ -24,7 +24,8 @@ class Repeated(NamedTuple):
 
 def given_numbers(options: Options) -> dict[str, int]:
     """Return those of the recorded options that were given."""
-    numbers = {"nodes": options.nodes, "replicas": options.replicas, "min_in_sync": options.settings.get("min_in_sync")}
+    numbers = {"nodes": options.nodes, "replicas": options.replicas}
+    numbers |= {name: options.settings.get(name) for name in ("min_in_sync", "shards")}
     return {name: number for name, number in numbers.items() if type(number) is int}
 
 

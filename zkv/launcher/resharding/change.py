@@ -43,7 +43,8 @@ def change_shards(spec: ClusterSpec, previous: Mapping[str, Any], say: Callable[
     run_dir = RunDir(Path(spec.run_dir))
     subject = f"the number of shards from {shards_of(previous)} to {spec.settings['shards']}"
     with ExitStack() as stack:
-        with _reporting(f"cannot change {subject}"):
+        way_back = f". The cluster is unchanged, and `zkv start --shards {shards_of(previous)}` starts it"
+        with _reporting(f"cannot change {subject}", way_back):
             checks.check_start(spec, previous, data_dir)
             run_dir.acquire()
             stack.callback(run_dir.release)
@@ -64,12 +65,12 @@ def change_shards(spec: ClusterSpec, previous: Mapping[str, Any], say: Callable[
 
 
 @contextmanager
-def _reporting(outcome: str) -> Iterator[None]:
+def _reporting(outcome: str, advice: str = "") -> Iterator[None]:
     try:
         yield
     except (ZkvError, OSError) as error:
         status = 2 if isinstance(error, UsageError | SettingError) else getattr(error, "exit_status", 3)
-        raise LaunchError(f"{outcome}: {error}", exit_status=status) from error
+        raise LaunchError(f"{outcome}: {error}{advice}", exit_status=status) from error
 
 
 def _build_successor(
@@ -142,7 +143,7 @@ def _serving(spec: ClusterSpec) -> Iterator[tuple[Client, AdminLink]]:
         if "lacks_data" in launcher.status:
             problems.insert(0, "the data of some shards is missing")
         if problems:
-            raise LaunchError(f"{'; '.join(problems)}: start without --shards, and see `zkv status`")
+            raise LaunchError(f"{'; '.join(problems)}: start it as it is, and see `zkv status`")
         manager = launcher.status["manager"]["endpoint"]
         timeout_s = min(_TIMEOUT_S, spec.cluster_settings().timeout_limit_ms / 1000)
         with (
