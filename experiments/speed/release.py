@@ -44,10 +44,10 @@ Costs = list[tuple[float, float]]
 class Worker:
     """A process that runs the zkv in the directory `home`. See `release_worker` for its arguments and commands."""
 
-    def __init__(self, stack: ExitStack, home: Path, *arguments: str) -> None:
+    def __init__(self, stack: ExitStack, home: Path, *arguments: str, script: Path = WORKER) -> None:
         self._process = stack.enter_context(
             subprocess.Popen(
-                [sys.executable, "-P", str(WORKER), *arguments],
+                [sys.executable, "-P", str(script), *arguments],
                 env=os.environ | {"PYTHONPATH": str(home)},
                 stdin=subprocess.PIPE,  # the process exits when this is closed
                 stdout=subprocess.PIPE,

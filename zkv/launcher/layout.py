@@ -13,7 +13,7 @@ from zkv.core.settings import ClusterSettings
 from zkv.launcher.spec import Autoscale, ClusterSpec
 
 DEFAULT_NODES: Final = 3
-GROWN_SETTINGS: Final = {"shards": ClusterSettings().shards, "joint_shards": "auto"}
+GROWN_SETTINGS: Final[dict[str, Any]] = {"shards": ClusterSettings().shards, "joint_shards": "auto"}
 """What a start gives to a cluster that has outgrown its one shard."""
 
 

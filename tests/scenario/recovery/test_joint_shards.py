@@ -34,6 +34,7 @@ class Joint(Cluster):
         assert self.until(lambda: self.is_healthy() and not self.status()["moving"]["shards"])
         self.advance(500)
         assert self.read() == OLD
+        assert "'balanced': True" in self.command("plan")
         return self.map.bond, len({shard.primary for shard in self.map.shards})
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from dataclasses import replace
 from typing import ClassVar, Final
 
@@ -34,8 +35,12 @@ class JointPart(Part):
         self._count_changes()
         self._later(self._joint_ms, self._part)
 
-    def _later(self, mean_ms, action) -> None:
-        self.sim.clock.after(self._rng.uniform(0.0, 2 * mean_ms), lambda: self.run.in_fault_phase and action())
+    def _later(self, mean_ms: float, action: Callable[[], None]) -> None:
+        def act() -> None:
+            if self.run.in_fault_phase:
+                action()
+
+        self.sim.clock.after(self._rng.uniform(0.0, 2 * mean_ms), act)
 
     def _part(self) -> None:
         self.sim.send_admin("set", joint_shards="never")

@@ -25,8 +25,9 @@ from zkv.core.manager.admin.user_commands import USER_VERBS
 from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.membership.roster import label
 from zkv.core.manager.shards.heavy_shards import rearrange_around
+from zkv.core.manager.shards.joint import is_bond_changing
 from zkv.core.manager.shards.reconfigure import shards_below
-from zkv.core.manager.shards.scheduler import candidates
+from zkv.core.manager.shards.scheduler import candidates, gathered
 from zkv.core.placement.rearrange import ImbalanceBound
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import ANNOUNCE_FLUSH, MAX_COUNT, Admin, AdminReply, Load
@@ -165,6 +166,9 @@ def _plan_replies(state: ClusterState) -> Iterator[dict[str, Any]]:
     eligible = state.balancing.pressure.weighted(eligible)
     current = [shard.replicas for shard in map.shards]
     view = state.view()
+    if view.gathers:
+        yield _describe_moves(state, gathered(map, eligible), None)
+        return
     replicas = state.settings.replicas
     width = state.settings.scatter_width
     for plan in rearrange_around(
@@ -210,7 +214,7 @@ def _describe_moves(state: ClusterState, sets: list[tuple[int, ...]], bound: Imb
         "primaries": primaries,
         "keys": all_keys,
         "bytes": all_bytes,
-        "balanced": not (copies or primaries or listed),
+        "balanced": not (copies or primaries or listed or is_bond_changing(state.view(), sets)),
         "bound": bound._asdict() if bound is not None else {},
     }
 

@@ -51,6 +51,11 @@ def next_bond(view: ClusterView, target: Sequence[tuple[int, ...]]) -> int:
     return SPREAD
 
 
+def is_bond_changing(view: ClusterView, target: Sequence[tuple[int, ...]]) -> bool:
+    """Return whether the shards are parting, or are about to gather or part."""
+    return view.map.bond == PARTING or next_bond(view, target) != view.map.bond
+
+
 def with_one_epoch(view: ClusterView) -> dict[int, Shard]:
     """Return entries that give all shards the same new epoch. They must be active, and have the same members."""
     map = view.map

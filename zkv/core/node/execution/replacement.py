@@ -74,7 +74,7 @@ class Replacement(Staging):
         self._unfinished[self._shard, self._key] = earlier._replace(used_ms=self.state.now_ms)
         self._entries[self._key] = 0, earlier.header.packed(), 0
         collection = Collection(self.state, self._shard, earlier.header, self._key)
-        self._collections[collection.generation] = collection
+        self._collections[self._shard, collection.generation] = collection
         self._short_lived_growth = self._store.collections.whole_size(self._shard, collection.prefix)
         if earlier.stream_state is not None:
             collection.put(STATE, earlier.stream_state)
