@@ -70,7 +70,7 @@ def test_ticket_that_is_passed_over_once_queues_for_all_its_keys(queues):
     assert turns(several, third) == "x."
 
 
-@pytest.mark.parametrize(("network_ms", "each_ms", "expected"), [(5, 1, 128), (5, 10, 25), (5, 100, 8), (600, 1, 128)])
+@pytest.mark.parametrize(("network_ms", "each_ms", "expected"), [(5, 1, 128), (5, 10, 25), (5, 100, 16), (600, 1, 128)])
 def test_commit_limit_settles_where_commits_begin_to_be_slow(network_ms, each_ms, expected):
     limit = key_queues.CommitLimit()
     limit.record(network_ms, is_complete=True, is_reached=False)

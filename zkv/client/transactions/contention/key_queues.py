@@ -36,7 +36,8 @@ COMMITTING: Final = object()
 
 _LAST: Final = 2**62
 _NUMBER: Final = attrgetter("number")
-MIN_ROOM: Final = 8
+MIN_ROOM: Final = 16
+"""Commits may be slow for other reasons, such as a backfill. A hundred callers must then still get a turn in time."""
 FIRST_ROOM: Final = 32
 MAX_ROOM: Final = 128
 SLOW_MS: Final = 250.0
