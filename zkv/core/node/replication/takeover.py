@@ -240,6 +240,8 @@ class Takeovers:
         """Advance every takeover as far as possible. Called once per tick."""
         if not self.running:
             return
+        if self.state.map.bond and next(iter(self.running.values())).lacking:
+            return  # the tails of joint shards arrive together, so none can go on
         loading = self._storage.stale.loading
         for takeover in self.running.values():
             # Reconcile once, when all tails have arrived and any adopted stale copy has been loaded (SAFETY 67).

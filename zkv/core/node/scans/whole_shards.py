@@ -12,7 +12,7 @@ whichever nodes serve the other shards.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import compress
+from itertools import chain, compress
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -30,10 +30,13 @@ from zkv.core.node.storage.selections import (
 from zkv.core.node.storage.store import Store
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
+from zkv.core.shardmap import shards_of
 
 SMALL_SCAN_KEYS: Final = 1024
 """A scan of at most this many keys is never throttled, because it costs no more than a batch of gets."""
 MODES: Final = frozenset((wire.SCAN_KEYS, wire.SCAN_ENTRIES, wire.SCAN_COUNT))
+KEYS_PER_VISIT: Final = 32
+"""Visiting a shard takes about as long as comparing this many keys with a prefix."""
 
 
 class MultiShardScan(NamedTuple):
@@ -66,6 +69,8 @@ def read_shards(
         return count_namespace(store, listed, prefix), [], 0
     shards = shards_to_scan(store, listed, prefix)
     selection = Selection(store, namespace_of_scan(prefix))
+    shards, first_cost = _with_matches(selection, shards, prefix, len(store.tables), max_cost // 2)
+    max_cost -= first_cost
     found: dict[int, list[Key]] = {}
     left: list[int] = []
     cost = 0
@@ -84,10 +89,31 @@ def read_shards(
         elif keys:
             found[shard] = keys
         cost += cost_of(count, handled)
+    cost += first_cost
     if mode == wire.SCAN_COUNT:
         return Page(count=sum(map(len, found.values()))), left, cost
     page, oversized = _fill_page(store, found, with_values=mode == wire.SCAN_ENTRIES)
     return page, left + oversized, cost
+
+
+def _with_matches(
+    selection: Selection, shards: Sequence[int], prefix: Key, all_shards: int, max_cost: int
+) -> tuple[Sequence[int], int]:
+    """Return `shards` without some that have no key with the prefix, and the cost of finding those.
+
+    Visiting a shard costs as much as comparing dozens of keys, so the keys of many small ones are compared at once.
+    """
+    if len(shards) < KEYS_PER_VISIT:
+        return shards, 0
+    tested = sum(selection.counts_in(shards))
+    cost = cost_of(tested, 0)
+    if tested > KEYS_PER_VISIT * len(shards) or cost > max_cost:
+        return shards, 0
+    keys = matching(prefix, list(chain.from_iterable(map(selection.keys_in, shards))))
+    if len(keys) > len(shards):  # most shards have one
+        return shards, cost
+    wanted = set(shards_of(keys, all_shards))
+    return list(filter(wanted.__contains__, shards)), cost
 
 
 def _fill_page(store: Store, found: dict[int, list[Key]], *, with_values: bool) -> tuple[Page, list[int]]:
