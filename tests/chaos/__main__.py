@@ -77,16 +77,19 @@ class FiniteRange(click.FloatRange):
 @click.option(
     "--history", type=UserPath(dir_okay=False, writable=True, path_type=Path), help="Write all operations to a file."
 )
+@click.option("--joint", is_flag=True, help="Begin with three nodes and joint shards, instead of five nodes.")
 @click.option("--keep", is_flag=True, help="Keep the records and logs even if the test passes.")
 @click.option("--json", "json_", is_flag=True, help="Print the report as JSON.")
-def main(minutes: float, seed: int | None, per_s: float, history: Path | None, keep: bool, json_: bool) -> None:
+def main(
+    minutes: float, seed: int | None, per_s: float, history: Path | None, joint: bool, keep: bool, json_: bool
+) -> None:
     """Run a chaos test: kill, pause and partition processes under load, and check all guarantees.
 
     The report counts operations, faults, acknowledged writes that were lost or applied twice, and stale reads. It also
     shows how long clients had to wait, and the results for transactions, ranges, collections, work queues, streams,
     consumer groups, cached reads and Redis clients. The test also kills, pauses and interrupts clients.
     """
-    figures = run_chaos_test(minutes, seed, per_s, history=history, keep=keep, quiet=json_)
+    figures = run_chaos_test(minutes, seed, per_s, history=history, joint=joint, keep=keep, quiet=json_)
     echo(as_json(figures) if json_ else format_report(figures))
     if not figures["violations"] and "history_error" in figures:
         raise CommandFailure(f"{history} could not be written: {figures['history_error']}", EXIT_UNAVAILABLE)
@@ -99,6 +102,7 @@ def run_chaos_test(
     per_s: float = DEFAULT_PER_S,
     *,
     history: Path | None = None,
+    joint: bool = False,
     keep: bool = False,
     quiet: bool = False,
 ) -> dict[str, Any]:
@@ -119,7 +123,8 @@ def run_chaos_test(
             nullcontext() if history is None else AtomicFile(history) as file,  # fail before the run
             stop_on_signal(lambda: f"the records are in {directory}" if kept else "") as should_stop,
         ):
-            run = ChaosTest(directory, 60 * minutes, secrets.randbelow(2**31) if seed is None else seed, per_s)
+            seed = secrets.randbelow(2**31) if seed is None else seed
+            run = ChaosTest(directory, 60 * minutes, seed, per_s, joint=joint)
             with bar(f"injecting faults (seed {run.seed})", "s") as show:
                 run.run(show, should_stop)
             figures = run.figures(bar)

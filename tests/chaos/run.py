@@ -94,7 +94,9 @@ REPORTED_WAITS: Final = 5
 class ChaosTest:
     """One chaos test. Call `run`, then `figures`, and optionally `write_history` and `write_fault_log`."""
 
-    def __init__(self, directory: Path, seconds: float, seed: int, per_s: float) -> None:
+    def __init__(self, directory: Path, seconds: float, seed: int, per_s: float, *, joint: bool = False) -> None:
+        self.joint = joint
+        """Whether the main cluster has joint shards, except while the faults have added a node."""
         self.directory = directory
         self.seconds = seconds
         self.seed = seed
@@ -218,7 +220,7 @@ class ChaosTest:
             )
 
         return [
-            started("main", 5, 3, shards=SHARDS),
+            started("main", 3 if self.joint else 5, 3, shards=SHARDS, joint_shards="auto" if self.joint else "never"),
             started("other", 2, 1, shards=8, memory_limit=OTHER_LIMIT_BYTES),
             started("cache", 3, 2, shards=CACHE_SHARDS, memory_limit=CACHE_LIMIT, eviction="lru"),
         ]

@@ -55,6 +55,21 @@ def test_fixtures_of_release_0_8_have_the_formats_that_it_added():
         assert max(default.glob(f"run/data/{node}/*.wal")).read_bytes().endswith(bytes(4096))
 
 
+def test_one_shard_of_the_last_release_becomes_many_at_a_start_with_more_nodes(tmp_path):
+    run_dir = copy_of("f7ad89cb", "default/run", tmp_path, has_crashed=True)
+    here = {"ZKV_RUN_DIR": str(run_dir)}
+    try:
+        started = run("launch", "start", "--nodes=4", "--port=0", "--detach", **here)
+        assert started.returncode == 0, started.stderr
+        status = json.loads(run("admin", "status", "--json", **here).stdout)
+        assert status["shards"] == 1024
+        assert all(node["primaries"] for node in status["nodes"])
+        manager = json.loads((run_dir / "cluster.json").read_bytes())["manager"]["endpoint"]
+        check_contents(manager, secret=run_dir / "data/secret")
+    finally:
+        run("launch", "stop", **here)
+
+
 @pytest.mark.parametrize("version", last_is_essential(VERSIONS))
 def test_crashed_cluster_starts_with_its_shard_its_secret_and_exact_contents(version, tmp_path):
     run_dir = copy_of(version, "default/run", tmp_path, has_crashed=True)

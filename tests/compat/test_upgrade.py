@@ -153,6 +153,18 @@ def test_rolling_upgrade_fails_no_call_and_loses_no_write(installation, layout):
         assert_nothing_lost(installation.manager(), reports)
 
 
+@pytest.mark.every_commit
+def test_clients_of_both_releases_work_while_joint_shards_part_and_gather(installation):
+    installation.install(releases.ROOT)
+    installation.launch("start", "--port=0", "--detach")
+    with under_load(installation):
+        assert installation.status()["joint"]
+        installation.launch("add", "--wait")
+        assert not installation.status()["joint"]
+        assert installation.run("admin", "drain", "server4").returncode == 0
+        eventually(lambda: installation.status()["joint"], "the shards have gathered")
+
+
 @pytest.mark.slow
 def test_going_back_while_a_node_runs_the_last_release_fails_no_call(installation):
     old, new = releases.LAST_VERSION, __version__

@@ -203,7 +203,7 @@ def test_any_user_on_a_read_only_root_resumes_its_data_after_a_kill():
     start("--env=ZKV_INSECURE=1")
     podman("exec", "server", "zkv", "put", "greeting", "hello")
     status = status_in("server")
-    assert (len(status["nodes"]), status["shards"]) == (1, 1)
+    assert (len(status["nodes"]), status["shards"], status["joint"]) == (1, 1024, True)
     logs = podman("logs", "server")  # only the standard output
     assert "manager listening on" in logs
     assert "server1 (boot" in logs

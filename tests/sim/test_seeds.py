@@ -39,6 +39,7 @@ PART_SEEDS = {
     "loads": (4, 9, 1002),
     "users": (120, 121, 128, 129),
     "quotas": (2, 9, 14, 1004),
+    "joint": (1, 2, 4),
 }
 """The seeds of each part cover its required counters. `--dumps --cover 5` finds such a set."""
 CACHED_SEEDS = (1, 8)
@@ -50,8 +51,8 @@ PART_RULES = {
     "transactions": (*range(42, 49), *range(50, 55), 58, 59, 68),
 }
 """The safety rules that only the seeds of one part exercise fully."""
-OTHER_RULES = (49, 56, 57, *range(60, 67), 73)
-"""The rules of dumps, users, quotas, groups and cached reads."""
+OTHER_RULES = (49, 56, 57, *range(60, 67), 73, 76)
+"""The rules of dumps, users, quotas, groups, cached reads and joint shards."""
 EXTRA_SEEDS = range(1000, 1200)
 """Seeds that are run while coverage is incomplete."""
 

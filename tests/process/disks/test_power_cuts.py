@@ -103,11 +103,12 @@ def cut_power_under_load(machine, cluster, shops):
     cluster.close()
 
 
-def test_power_cuts_lose_no_acknowledged_transaction_and_split_none(mount, steady_cluster, tmp_path):
+@pytest.mark.parametrize("layout", [{"shards": 16}, {"joint_shards": "auto"}], ids=["spread", "joint"])
+def test_power_cuts_lose_no_acknowledged_transaction_and_split_none(mount, steady_cluster, tmp_path, layout):
     machine = Machine(mount)
     place = {"data_dir": machine.path / "new" / "parents" / "data", "run_dir": tmp_path / "run"}
     shops = [Shop("small", 10), Shop("medium", 1000), Shop("large", 20_000)]
-    cluster = steady_cluster(3, 3, shards=16, **place)
+    cluster = steady_cluster(3, 3, **layout, **place)
     for _ in range(CUTS):
         cut_power_under_load(machine, cluster, shops)
         machine.boot()
@@ -115,6 +116,7 @@ def test_power_cuts_lose_no_acknowledged_transaction_and_split_none(mount, stead
         assert not unsynced.exists() or unsynced.read_text() == "", "the cut has kept data that was never synced"
         unsynced.unlink(missing_ok=True)
         cluster = steady_cluster(start_timeout_s=90, **place)
+        assert cluster.health()["joint"] == ("joint_shards" in layout)
         with cluster.client(timeout_s=WAIT_S) as kv:
             for shop in shops:
                 shop.check(kv)

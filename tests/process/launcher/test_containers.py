@@ -234,7 +234,7 @@ def test_manager_of_the_compose_file_gets_the_layout_that_a_launcher_would_choos
     import yaml
 
     services = yaml.safe_load((FOLDER / "compose.cluster.yaml").read_text())["services"]
-    given = dict(re.findall(r"--(nodes|replicas|shards) (\d+)", services["manager"]["command"]))
+    given = dict(re.findall(r"--(nodes|replicas|shards|joint-shards) (\w+)", services["manager"]["command"]))
     assert int(given["nodes"]) == sum(name.startswith("node") for name in services)
-    assert layout.gets_one_shard(ClusterSpec("/run", int(given["nodes"]), int(given["replicas"])))
-    assert given["shards"] == "1"
+    assert layout.gets_joint_shards(ClusterSpec("/run", int(given["nodes"]), int(given["replicas"])))
+    assert (given["joint-shards"], given.get("shards")) == ("auto", None)

@@ -105,6 +105,7 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     73: ("bank totals checked in dumps", "dump moments checked"),  # the launcher's part is not simulated
     74: ("replicas raised", "replicas lowered", "min_in_sync raised", "min_in_sync lowered"),
     75: ("clients started without a manager", "failovers followed without a manager"),
+    76: ("joint steps", "shards parted", "shards gathered"),
 }
 """Rule number -> the names of its counters in `SimCluster.counters`."""
 

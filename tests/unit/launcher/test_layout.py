@@ -1,4 +1,4 @@
-"""The numbers of nodes and shards that a start chooses. No process is started."""
+"""The number of nodes and the shards that a start chooses. No process is started."""
 
 import json
 from pathlib import Path
@@ -9,7 +9,7 @@ from zkv import SettingError
 from zkv.launcher.files.datadir import spec_files
 from zkv.launcher.files.resume import Options
 from zkv.launcher.files.spec_builder import build_spec
-from zkv.launcher.layout import note_on_idle_nodes
+from zkv.launcher.layout import note_on_one_shard
 from zkv.launcher.spec import Autoscale, ClusterSpec, NodeTraits, Remote, node_names
 
 pytestmark = pytest.mark.default_layout
@@ -21,7 +21,8 @@ def build(directory, remote=None, **options):
 
 
 def size_of(spec):
-    return spec.nodes, spec.replicas, spec.cluster_settings().shards
+    settings = spec.cluster_settings()
+    return spec.nodes, spec.replicas, settings.shards, settings.joint_shards
 
 
 def store(spec):
@@ -37,26 +38,25 @@ def store(spec):
 @pytest.mark.parametrize(
     ("options", "size"),
     [
-        ({}, (3, 3, 1)),
-        ({"nodes": 1}, (1, 1, 1)),
-        ({"nodes": 2}, (2, 2, 1)),
-        ({"nodes": 5, "replicas": 5}, (5, 5, 1)),
-        ({"replicas": 5}, (5, 5, 1)),
-        ({"zones": ["a", "b", "c"]}, (3, 3, 1)),
-        ({"autoscale": False}, (3, 3, 1)),
-        ({"nodes": 4}, (4, 3, 1024)),
-        ({"replicas": 2}, (3, 2, 1024)),
-        ({"zones": ["a", "b", "c", "d"]}, (4, 3, 1024)),
-        ({"weights": [1, 1, 1, 1, 2]}, (5, 3, 1024)),
-        ({"autoscale": Autoscale(3, 8)}, (3, 3, 1024)),
-        ({"autoscale": Autoscale(4, 8)}, (4, 3, 1024)),
-        ({"autoscale": Autoscale(1, 2)}, (2, 2, 1024)),
-        ({"settings": {"shards": 1024}}, (3, 3, 1024)),
-        ({"nodes": 5, "settings": {"shards": 1}}, (5, 3, 1)),
+        ({}, (3, 3, 1024, "auto")),
+        ({"nodes": 1}, (1, 1, 1024, "auto")),
+        ({"replicas": 5}, (5, 5, 1024, "auto")),
+        ({"zones": ["a", "b", "c"]}, (3, 3, 1024, "auto")),
+        ({"autoscale": False}, (3, 3, 1024, "auto")),
+        ({"nodes": 4}, (4, 3, 1024, "auto")),
+        ({"replicas": 2}, (3, 2, 1024, "auto")),
+        ({"zones": ["a", "b", "c", "d"]}, (4, 3, 1024, "auto")),
+        ({"weights": [1, 1, 1, 1, 2]}, (5, 3, 1024, "auto")),
+        ({"autoscale": Autoscale(3, 8)}, (3, 3, 1024, "never")),
+        ({"autoscale": Autoscale(4, 8)}, (4, 3, 1024, "never")),
+        ({"autoscale": Autoscale(1, 2), "settings": {"joint_shards": "auto"}}, (2, 2, 1024, "auto")),
+        ({"settings": {"joint_shards": "never"}}, (3, 3, 1024, "never")),
+        ({"settings": {"shards": 1024}}, (3, 3, 1024, "never")),
+        ({"nodes": 5, "settings": {"shards": 1}}, (5, 3, 1, "never")),
     ],
     ids=str,
 )
-def test_new_cluster_gets_one_shard_only_if_each_node_holds_all_keys(tmp_path, options, size):
+def test_new_cluster_gets_joint_shards_unless_it_names_a_layout(tmp_path, options, size):
     built = build(tmp_path, **options)
     assert size_of(built.spec) == size
     assert not built.notes
@@ -64,9 +64,9 @@ def test_new_cluster_gets_one_shard_only_if_each_node_holds_all_keys(tmp_path, o
 
 
 @pytest.mark.parametrize("on", ["ssh:/hosts", "slurm", "allocation"])
-def test_cluster_on_other_machines_gets_many_shards(tmp_path, on):
-    assert size_of(build(tmp_path, Remote(on), nodes=3).spec) == (3, 3, 1024)
-    assert size_of(build(tmp_path, Remote(on)).spec) == (5, 3, 1024)
+def test_cluster_on_other_machines_gets_spread_shards(tmp_path, on):
+    assert size_of(build(tmp_path, Remote(on), nodes=3).spec) == (3, 3, 1024, "never")
+    assert size_of(build(tmp_path, Remote(on)).spec) == (5, 3, 1024, "never")
 
 
 def test_placement_file_determines_the_shards(tmp_path):
@@ -85,14 +85,14 @@ def test_invalid_size_is_refused(tmp_path, options):
 def test_stored_cluster_whose_plan_names_no_shards_keeps_its_nodes_and_1024(tmp_path, nodes):
     store(ClusterSpec(str(tmp_path), nodes, min(nodes, 3), data_dir=str(tmp_path / "data")))
     built = build(tmp_path)
-    assert size_of(built.spec) == (nodes, min(nodes, 3), 1024)
+    assert size_of(built.spec) == (nodes, min(nodes, 3), 1024, "never")
     assert not built.has_other_shards
     assert size_of(build(tmp_path, nodes=3).spec)[2] == 1024
-    assert size_of(build(tmp_path, fresh=True).spec) == (3, 3, 1)
+    assert size_of(build(tmp_path, fresh=True).spec) == (3, 3, 1024, "auto")
 
 
 @pytest.mark.parametrize(
-    ("options", "is_noted"),
+    ("options", "outgrows"),
     [
         ({}, False),
         ({"nodes": 3}, False),
@@ -104,16 +104,20 @@ def test_stored_cluster_whose_plan_names_no_shards_keeps_its_nodes_and_1024(tmp_
     ],
     ids=str,
 )
-def test_stored_cluster_keeps_its_one_shard_and_notes_nodes_that_it_cannot_use(tmp_path, options, is_noted):
-    store(build(tmp_path).spec)
+def test_stored_cluster_outgrows_its_one_shard_with_nodes_that_it_cannot_use(tmp_path, options, outgrows):
+    store(ClusterSpec(str(tmp_path), 3, 3, data_dir=str(tmp_path / "data"), settings={"shards": 1}))
     built = build(tmp_path, **options)
-    assert built.spec.cluster_settings().shards == 1
-    assert not built.has_other_shards
-    assert any("zkv start --shards 1024" in note for note in built.notes) == is_noted
+    assert size_of(built.spec)[2:] == ((1024, "auto") if outgrows else (1, "never"))
+    assert built.outgrows == built.has_other_shards == outgrows
+
+
+def test_one_shard_that_was_given_stays_at_later_starts(tmp_path):
+    store(build(tmp_path, settings={"shards": 1}).spec)
+    assert not build(tmp_path, nodes=4).has_other_shards
 
 
 def test_note_does_not_advise_a_restart_that_cannot_keep_the_data():
     in_memory = ClusterSpec("/run", 3, 3, settings={"shards": 1})
-    assert "zkv stop" not in note_on_idle_nodes(in_memory, 4)
+    assert "zkv stop" not in note_on_one_shard(in_memory, 4, 3)
     remote = ClusterSpec("/run", 3, 3, settings={"shards": 1}, data_dir="/run/ssh", remote=Remote("ssh:/hosts"))
-    assert "zkv admin reshard" in note_on_idle_nodes(remote, 4)
+    assert "zkv admin reshard" in note_on_one_shard(remote, 4, 3)
