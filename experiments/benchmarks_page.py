@@ -38,6 +38,8 @@ USED: Final = (
     "contention",
     "failover",
     "busy_machine",
+    "joint",
+    "growing",
     "planned_changes",
     "replicas",
     "maintenance",
@@ -277,6 +279,20 @@ def layouts() -> str:
     return cost_table("1,024 shards")
 
 
+def joint() -> str:
+    rows = [
+        (line["case"], number(line["joint_ms"]), f"{line['one_shard_ms'] / line['joint_ms']:.2f}")
+        for line in lines_of("joint")
+    ]
+    return table(["case", "joint, ms", "speed relative to one shard"], rows)
+
+
+def growing() -> str:
+    columns = ("seconds", "calls", "failed", "p99_ms", "longest_ms")
+    rows = [(line["change"], *(f"{round(line[name]):,}" for name in columns)) for line in lines_of("growing")]
+    return table(["change", "duration, s", "calls", "failed", "99th percentile, ms", "longest call, ms"], rows)
+
+
 def call_row(call: str) -> list[str]:
     """Return the name of a call, the rates of one caller, and the ratio to Redis for each kind of callers."""
     per_s = {line["callers"]: line["per_s"] for line in lines_of("calls", call=call, secret=False)}
@@ -467,13 +483,13 @@ def busy_machine() -> str:
     lines = {(line["call"], line["spinners"], line["store"]): line for line in lines_of("busy_machine")}
     rows = []
     for call, spinners in dict.fromkeys(name[:2] for name in lines):
-        ours = [lines[call, spinners, store] for store in ("zkv", "1,024 shards")]
+        ours = [lines[call, spinners, store] for store in ("zkv", "spread shards")]
         etcd = lines.get((call, spinners, "etcd"))
         rates = [number(line["per_s"]) for line in ours]
         rates.append(number(etcd["per_s"]) if etcd else "")
         longest = number(max(line["longest_s"] for line in ours))
         rows.append((COMPARED[call], spinners, *rates, longest, sum(line["failed"] for line in ours)))
-    head = ["call", "spinning processes", "zkv", "with 1,024 shards", "etcd", "zkv's longest call, s", "failed in zkv"]
+    head = ["call", "spinning processes", "zkv", "with spread shards", "etcd", "zkv's longest call, s", "failed in zkv"]
     return table(head, rows)
 
 
@@ -692,6 +708,8 @@ def page() -> str:
         overload,
         failover,
         busy_machine,
+        joint,
+        growing,
         planned_changes,
         replicas,
         maintenance,

@@ -244,9 +244,8 @@ _CALLS_AND_BATCHES: Final = Table(
 
 _TRANSACTIONS: Final = Table(
     "## Transactions",
-    "These limits also apply to atomic batches and pipelines. In a cluster with one shard, or in a namespace that is "
-    "kept in one shard, those for one shard apply to the whole transaction. An item of a collection is one entry, or "
-    "two in a sorted set.",
+    "These limits also apply to atomic batches and pipelines. In a namespace that is kept in one shard, those for one "
+    "shard apply to the whole transaction. An item of a collection is one entry, or two in a sorted set.",
     (
         Limit(
             "reads and writes, where each entry of a range and each call that changes a collection counts as one",

@@ -9,7 +9,7 @@ not change. The exit status is 1 otherwise.
 
 \b
     python experiments/failures/busy_machine.py
-    python experiments/failures/busy_machine.py --spinners 40 --store "1,024 shards" --call transfer
+    python experiments/failures/busy_machine.py --spinners 40 --store "spread shards" --call transfer
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ from experiments.speed.everyday.workloads import ETCD_CALLS, WORKLOADS, Call, fi
 from zkv import LocalCluster
 
 KEY: Final = ("store", "call", "spinners")
-SHARDS: Final = {"zkv": 1, "1,024 shards": 1024}
-STORES: Final = (*SHARDS, "etcd")
+JOINT_SHARDS: Final = {"zkv": "auto", "spread shards": "never"}
+STORES: Final = (*JOINT_SHARDS, "etcd")
 CALLS: Final = ("mput-100", "transfer", "job")
 SPINNERS: Final = (12, 24, 40)
 WARM_UP_CALLS: Final = 100
@@ -70,7 +70,7 @@ def start(stack: ExitStack, name: str) -> Store:
         blocking, _ = etcd_servers.start_etcd(stack, stack.enter_context(asyncio.Runner()))
         return Store(blocking, ETCD_CALLS, lambda: 0)
     data_dir = stack.enter_context(TemporaryDirectory(prefix="zkv-busy-"))
-    cluster = stack.enter_context(LocalCluster(nodes=3, replicas=3, shards=SHARDS[name], data_dir=data_dir))
+    cluster = stack.enter_context(LocalCluster(joint_shards=JOINT_SHARDS[name], data_dir=data_dir))
     calls = {call: workload.zkv for call, workload in WORKLOADS.items()}
     return Store(stack.enter_context(cluster.client()), calls, lambda: cluster.health()["map_version"])
 

@@ -55,7 +55,7 @@ def expected_s(minutes: float, quick: bool, seeds: int | None, **_: object) -> f
 def main(minutes: float, quick: bool, seeds: int | None, transactions: bool) -> None:
     options = ["--seeds", seeds] if seeds else ["--minutes", QUICK_MINUTES if quick else minutes]
     options += ["--transactions", 1] if transactions else MIX
-    options += ["--cached", 3]
+    options += ["--cached", 3, "--joint", 2]
     options += ["--first-seed", 100 * int(time.time()), "--jobs", os.cpu_count(), "--json"]
     done = subprocess.run(
         [sys.executable, "-m", "tests.simulator", *map(str, options)],
