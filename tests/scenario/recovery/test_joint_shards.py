@@ -1,6 +1,7 @@
 """The manager changes joint shards alike, parts them when the cluster grows, and gathers them again (SAFETY 76)."""
 
 from dataclasses import replace
+from itertools import permutations
 
 import pytest
 
@@ -8,6 +9,7 @@ from tests.scenario.managed_cluster import ManagedCluster
 from tests.scenario.recovery.clusters import OLD, Cluster
 from tests.scenario.transactions.support import ManagedRunner
 from tests.sim.directed import formed_cluster, put_all, some_keys
+from tests.simulator.processes import MANAGER_PID
 from zkv import TimedOut
 from zkv.core import cluster_version
 from zkv.core.manager.membership.releases import Releases
@@ -82,6 +84,21 @@ def test_shards_stay_joint_while_a_node_is_replaced():
         assert not cluster.until(lambda: not cluster.map.is_joint, 5000)
         assert len(cluster.names) == 3
     assert cluster.settle() == (JOINT, 1)
+
+
+def test_shards_part_although_the_manager_has_started_without_hearing_a_member():
+    cluster = Joint()
+    links = [link for node in cluster.nodes.values() for link in permutations((node.pid, MANAGER_PID))]
+    for link in links:
+        cluster.network.partition(link, hold=False)
+    cluster.advance(30_000)
+    cluster.replace_manager(cluster.durable)
+    cluster.advance(12_000)
+    assert cluster.manager.core.state.view().is_unconfirmed
+    cluster.network.heal()
+    cluster.advance(8000)
+    cluster.start_node("added")
+    assert cluster.settle() == (SPREAD, 4)
 
 
 def test_outage_of_a_larger_cluster_does_not_gather_its_shards():

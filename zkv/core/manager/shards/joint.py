@@ -42,8 +42,6 @@ def next_bond(view: ClusterView, target: Sequence[tuple[int, ...]]) -> int:
     map = view.map
     if map.bond == PARTING:
         return SPREAD if _are_active(map, view.active) else PARTING
-    if view.is_unconfirmed:
-        return map.bond  # new epochs would make this map supersede the newer one of a member (SAFETY 30)
     if map.bond == JOINT:
         return PARTING if not view.gathers and _are_served(view) else JOINT
     if view.gathers and target and _have_reached(map, target[0]) and _are_served(view):
