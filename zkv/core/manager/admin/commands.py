@@ -225,12 +225,14 @@ def _advise(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     eligible = state.roster.eligible_members(on_probation=True)
     _, copies = count_copies(state.map)
     full = explain_full_nodes(state.map, state.roster.members, state.roster.load, state.memory)
-    reply = advise(eligible, state.roster.load, copies, state.settings.replicas, full)
+    replicas = state.settings.replicas
+    joint_nodes = replicas if state.should_gather(replicas) else 0
+    reply = advise(eligible, state.roster.load, copies, replicas, full, joint_nodes)
     if state.balancing.placement.layout is not None and reply["advice"] != "none":
         suggestion = "adding a node to" if reply["advice"] == "add" else f"removing {reply['node']} from"
         reason = f"a placement file is in use; consider {suggestion} it: {reply['reason']}"
         return {**reply, "advice": "none", "node": None, "reason": reason}
-    is_complete = len(eligible) >= state.settings.replicas
+    is_complete = len(eligible) >= replicas
     if reply["advice"] == "add" and len(state.map.shards) == 1 and is_complete:
         return {**reply, "advice": "none", "reason": f"{reply['reason']}, but {ONE_SHARD}"}
     return reply

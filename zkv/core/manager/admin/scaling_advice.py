@@ -32,11 +32,13 @@ def advise(
     copies: Mapping[int, int],
     replicas: int,
     full: Mapping[int, Mapping[str, Any]] | None = None,
+    joint_nodes: int = 0,
 ) -> dict[str, Any]:
     """Return the reply to the "advise" command.
 
     `nodes` are those that may hold shards, `copies` gives the number that each holds, and `replicas` is the configured
-    number of copies per shard. `full` is the result of `explain_full_nodes`.
+    number of copies per shard. `full` is the result of `explain_full_nodes`. With up to `joint_nodes` nodes, the
+    shards are joint, so that one node does the work of all primaries.
     """
     reported = [(node, loads[node.boot]) for node in nodes if node.boot in loads]
     if not reported or len(reported) < len(nodes):
@@ -45,7 +47,8 @@ def advise(
         )
     busy = round(sum(load.busy_permille for _, load in reported) / len(reported))
     others = len(reported) - 1
-    shared = round(busy * len(reported) / others) if others else None
+    sharing = 1 if others <= joint_nodes else others
+    shared = round(busy * len(reported) / sharing) if others else None
     figures: dict[str, Any] = {
         "nodes": len(reported),
         "replicas": replicas,
@@ -55,6 +58,9 @@ def advise(
     }
     if busy > BUSY_PERMILLE:
         return _advice("add", None, f"the nodes are {busy / 10:g} % busy on average", figures)
+    busiest = max(load.busy_permille for _, load in reported)
+    if len(reported) <= joint_nodes and busiest > BUSY_PERMILLE:
+        return _advice("add", None, f"the primary of the joint shards is {busiest / 10:g} % busy", figures)
     by_free = sorted(((max(0.0, _free_fraction(load)), node) for node, load in reported), key=itemgetter(0))
     figures["least_free_permille"] = round(1000 * by_free[0][0])
     undividable = {boot: why for boot, why in (full or {}).items() if why["cause"] != "data"}

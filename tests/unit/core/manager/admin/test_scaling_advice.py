@@ -86,3 +86,19 @@ def test_following_the_advice_does_not_oscillate() -> None:
             kinds.append(advice)
             nodes += {"add": 1, "drain": -1, "none": 0}[advice]
         assert not {"add", "drain"} <= set(kinds), f"{work} permille of work in all"
+
+
+def advice_with_joint_shards(*busy_permille):
+    nodes = [Member(boot, f"server{boot}", "", "", 1.0, UP) for boot in range(len(busy_permille))]
+    loads = {boot: Load(busy_permille=busy) for boot, busy in enumerate(busy_permille)}
+    return advise(nodes, loads, {}, 3, joint_nodes=3)["advice"]
+
+
+def test_busy_primary_of_joint_shards_calls_for_a_node():
+    assert advice_with_joint_shards(900, 50, 50) == "add"
+    assert advice_with_joint_shards(900, 50, 50, 50) == "none"
+
+
+def test_drain_that_gathers_the_shards_is_advised_only_if_one_primary_would_cope():
+    assert advice_with_joint_shards(190, 190, 190, 190) == "none"
+    assert advice_with_joint_shards(100, 100, 100, 100) == "drain"
