@@ -160,6 +160,8 @@ def test_other_pops_and_trims_drain_a_namespace_that_refuses_the_pop_of_a_gatewa
     while record_with_details(site) == OK:
         pass
     assert site.writer.send([pop_as_gateway("jobs")]) == NO_ROOM
+    elsewhere = [plain(operations.GET)._replace(key=site.key("shop", shard), ttl_ms=0) for shard in (0, 5)]
+    assert site.writer.commit([pop_as_gateway("jobs"), *elsewhere]) == NO_ROOM
     assert site.writer.send([pop("jobs")]) == OK
     assert site.writer.send([verb("deque.trim", 0, 10, None)._replace(key=named("jobs"))]) == OK
     assert site.writer.send([pop_as_gateway("jobs")]) == OK

@@ -59,8 +59,7 @@ def admit_writes(
     """
     if not budgets.is_active:
         return
-    if staging.pops_job and not staging.may_grow:  # a step that also grows records the job itself
-        _admit_pop_of_job(budgets, keys)
+    _admit_pop_of_job(budgets, staging, keys)
     needs_room = staging.may_grow or (staging.pops and budgets.state.wal.disk.is_full)
     if not needs_room:
         return
@@ -118,6 +117,7 @@ def admit_intent(
     """
     if not budgets.is_active:
         return
+    _admit_pop_of_job(budgets, staging, keys)
     own = staging.node_growths(intent.rows)[0] | staging.quota_growths(intent.rows)
     demand = _demand(staging, keys, holder, intent_bytes)._replace(is_intent=True)
     _check_least_size(own, put_bytes, demand)
@@ -157,8 +157,10 @@ def evict_for_committed(budgets: Budgets, holder: bytes) -> None:
         budget.reservations.confirm(holder)
 
 
-def _admit_pop_of_job(budgets: Budgets, keys: Sequence[Key]) -> None:
-    """Raise `Failed` if a worker would lose the job that it pops from one of `keys`."""
+def _admit_pop_of_job(budgets: Budgets, staging: Staging, keys: Sequence[Key]) -> None:
+    """Raise `Failed` if a worker would lose a job that the staged writes pop from one of `keys`."""
+    if not staging.pops_job or staging.may_grow or staging.is_move:
+        return  # a transaction that also stores something records the job itself
     for key in keys:
         for budget in budgets.of(key):
             if not budget.has_room_for_record():
