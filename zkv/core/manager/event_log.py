@@ -43,6 +43,7 @@ KINDS: Final = frozenset(
         "isolated",  # a member is marked down because most of its peers cannot reach it
         "pardoned",  # an "isolated" or "shunned" member is no longer reported as unreachable
         "stop",  # a node stops as planned, has handed over its shards, or is no longer awaited
+        "separated",  # two members stop sharing shards, because one cannot reach the other
         "shunned",  # a member is excluded from being primary because clients cannot reach it
         "version",  # the cluster version has risen
         "settings",  # an operator has changed them

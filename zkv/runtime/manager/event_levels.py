@@ -17,7 +17,7 @@ def level_of(event: OperatorEvent) -> int:
     match event.kind:
         case "lost" | "reset" | "backup_failed":
             return logging.ERROR
-        case "suspect" | "down" | "death" | "doubt" | "isolated" | "shunned":
+        case "suspect" | "down" | "death" | "doubt" | "isolated" | "separated" | "shunned":
             is_fault = event.data.get("absence") not in EXPECTED
         case "stall" | "full" | "layout_refused" | "protocol" | "adopted":
             is_fault = True

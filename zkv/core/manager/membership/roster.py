@@ -494,6 +494,7 @@ class Roster:
             self._neighbours = neighbours(map)
             self._neighbours_version = map.version
         responsive = {boot for boot in live if self._detector.is_responsive(boot)}
+        separated = self.separated_pairs()
         decisions = self._peer_reports.evaluate(live, responsive, self._neighbours, self.awake_ms)
         for boot in decisions.isolated:
             self._unreachable.record(boot, PEERS, self.awake_ms)
@@ -502,6 +503,9 @@ class Roster:
             self._log_event("pardoned", self.members[boot], "is readmitted: no peer reports it as unreachable")
         for reporter, unreachable in decisions.pairs:
             self._unreachable.record(unreachable, self.members[reporter].name, self.awake_ms)
+            if (min(reporter, unreachable), max(reporter, unreachable)) not in separated:
+                text = f"does not answer {self.members[reporter].name}, so the two stop sharing shards"
+                self._log_event("separated", self.members[unreachable], text)
         # The backup leaves, whichever of the two has reported. Each may be the primary of a shard that they share.
         return {pair for first, other in decisions.pairs for pair in ((first, other), (other, first))}
 

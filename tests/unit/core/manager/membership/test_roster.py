@@ -204,6 +204,9 @@ def test_partition_between_two_nodes_removes_the_backup(reports: dict[str, str])
     assert harness.map() == ["epoch 1 on A B C", "epoch 1 on B C A", "epoch 1 on C A B"]
     harness.peer_reports = reports
     harness.run(1000)
+    assert {event.kind for event in harness.new_events} == {"separated"}
+    assert len(harness.new_events) <= len(reports)
+    harness.new_events.clear()
     harness.check_transcript("""
         epoch 2 on A C, waits for B
         epoch 2 on B C, waits for A
