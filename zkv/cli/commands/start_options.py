@@ -52,8 +52,8 @@ are not given keep their values from the last start on this data, except for tho
 number of --shards, the start first copies all data into a new cluster.
 
 A new cluster has 1024 shards. On this machine, it gets --joint-shards auto unless you give --shards, --shard-map or
---autoscale. A stored cluster with one shard gets 1024 if it has more nodes than replicas, unless you have given
---shards 1.
+--autoscale. A stored cluster with one shard gets 1024 if it has more nodes than replicas, unless a start with this
+release has given --shards 1.
 
 The cluster has a secret, which authenticates and encrypts all connections. Your own commands and programs on this
 machine find it by themselves.
