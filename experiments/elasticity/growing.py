@@ -147,7 +147,10 @@ async def measure(cluster: LocalCluster, keys: int, changes: dict[str, Callable[
 @click.option("--kill/--no-kill", default=True, help="Go there and back a second time, with a kill on each way.")
 @announced(360)
 def main(keys: int, kill: bool) -> None:
-    with TemporaryDirectory(prefix="zkv-growing-") as data_dir, LocalCluster(data_dir=data_dir) as cluster:
+    with (
+        TemporaryDirectory(prefix="zkv-growing-") as data_dir,
+        LocalCluster(joint_shards="auto", data_dir=data_dir) as cluster,
+    ):
         step(f"writing {keys:,} keys")
         with cluster.client(timeout_s=60) as kv:
             for first in range(0, keys, FILL_BATCH):

@@ -1,4 +1,4 @@
-"""Tests and experiments do not lose their many shards because a small cluster gets one by default."""
+"""Tests and experiments do not lose their spread shards because those of a small cluster are joint by default."""
 
 import ast
 from pathlib import Path
@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parents[2]
 def is_explicit(call, constants):
     """Return whether a call of `LocalCluster` names its shards, or evidently has more nodes than replicas."""
     given = dict(zip(("nodes", "replicas"), call.args, strict=False)) | {word.arg: word.value for word in call.keywords}
-    if "shards" in given or "shard_map" in given:
+    if given.keys() & {"shards", "joint_shards", "shard_map"}:
         return True
     texts = [ast.unparse(given[name]) if name in given else "3" for name in ("nodes", "replicas")]
     nodes, replicas = (constants.get(text, text) for text in texts)
@@ -40,11 +40,13 @@ def implicit_clusters(file):
 
 def test_small_cluster_of_an_experiment_names_its_shards():
     files = sorted(ROOT.glob("experiments/**/*.py"))
+    files.remove(ROOT / "experiments/speed/joint_worker.py")  # it compares the defaults of two releases
     assert files
     assert not [place for file in files for place in implicit_clusters(file)]
 
 
-def test_cluster_of_a_test_has_many_shards_by_default():
+def test_cluster_of_a_test_has_spread_shards_by_default():
     for nodes, expected in ((None, 5), (1, 1)):
         spec = build_spec(Options(nodes=nodes), run_dir="/run", data_dir=None, default_port=0).spec
         assert (spec.nodes, spec.cluster_settings().shards) == (expected, 1024)
+        assert spec.cluster_settings().joint_shards == "never"

@@ -199,7 +199,7 @@ def add(
     if reply.get("spreads"):
         echo(
             "The shards will be spread over all nodes, so a transaction will take several rounds of messages instead "
-            "of one. `zkv admin drain` gathers them again.",
+            "of one. They gather again after a drain, or if `zkv admin set --replicas` puts a replica on each node.",
             err=json_,
         )
     if reply["note"]:

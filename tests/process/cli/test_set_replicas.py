@@ -30,10 +30,10 @@ def test_one_node_gets_replicas_and_drops_them_only_after_a_confirmation(local_c
     command = "admin", "set", "--manager", cluster.manager
     with cluster.client(timeout_s=30) as kv:
         kv.mput(KEYS)
-        assert "zkv admin set --replicas 2" in add_node(cluster).stderr
+        assert "only 1 of its 2 nodes" in add_node(cluster).stderr
         assert run(*command, "--replicas", "3").returncode == 2
         succeed(*command, "--replicas", "2")
-        assert "one shard and 2 replicas" in add_node(cluster).stderr
+        assert "only 2 of its 3 nodes" in add_node(cluster).stderr
         reply = json.loads(succeed(*command, "--replicas", "3", "--json"))
         assert (reply["settings"]["replicas"], reply["settings"]["min_in_sync"]) == (3, 2)
         wait_for_replicas(cluster, 3, 2)

@@ -288,7 +288,7 @@ def test_status_names_the_command_that_uses_empty_nodes() -> None:
     nodes = node("server1", 1, 0), node("server2", 0, 0), node("server3", 0, 0)
     (line,) = remarks(status(*nodes, shards=1, replicas=1))
     assert line.startswith("server2, server3 ")
-    assert "`zkv admin set --replicas 3`" in line
+    assert "`zkv start --shards 1024`" in line
     assert not remarks(status(*nodes, shards=16, replicas=1))  # the scheduler is about to fill them
 
 

@@ -69,7 +69,7 @@ def read_shards(
         return count_namespace(store, listed, prefix), [], 0
     shards = shards_to_scan(store, listed, prefix)
     selection = Selection(store, namespace_of_scan(prefix))
-    shards, first_cost = _with_matches(selection, shards, prefix, len(store.tables), max_cost // 2)
+    shards, first_cost = _with_matches(selection, shards, prefix, len(store.positions), max_cost // 2)
     max_cost -= first_cost
     found: dict[int, list[Key]] = {}
     left: list[int] = []

@@ -19,7 +19,8 @@ def test_change_is_stored_before_the_reply_and_survives_a_restart():
     assert stored.settings.memory_limit_bytes == MIB
     assert sorted(send.route for send in sent) == [b"A", b"B", b"C", b"F"]  # the nodes get it at once
     reply = harness.admin("set", eviction="lru")
-    assert reply == {"memory_limit_bytes": MIB, "eviction": "lru", "replicas": 3, "min_in_sync": 2}
+    unchanged = {"replicas": 3, "min_in_sync": 2, "joint_shards": "never"}
+    assert reply == {"memory_limit_bytes": MIB, "eviction": "lru", **unchanged}
     harness.start_manager(2)
     assert (harness.manager.settings.memory_limit_bytes, harness.manager.settings.eviction) == (MIB, "lru")
 
