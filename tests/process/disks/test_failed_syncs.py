@@ -62,9 +62,12 @@ def test_cluster_whose_only_disk_has_failed_returns_without_an_operator(thin, lo
     with cluster, cluster.client(timeout_s=50) as kv:
         kv.put("before", 1)
         pids = {node["pid"] for node in cluster.status()["nodes"]}
+        # A primary may exit before its backups have received a write, so each node gets one of its own.
+        key_of_each_node = {kv.locate(f"during{number}"): f"during{number}" for number in range(100)}
+        assert len(key_of_each_node) == len(pids)
         storage.fill()
         with pytest.raises(ZkvError):
-            kv.put("during", os.urandom(2 * MIB), timeout_s=3)
+            kv.mput(dict.fromkeys(key_of_each_node.values(), os.urandom(2 * MIB)), timeout_s=10)
         eventually(lambda: pids.isdisjoint(node["pid"] for node in cluster.status()["nodes"]), "all nodes have exited")
         storage.free()
         cluster.wait_healthy(100)
