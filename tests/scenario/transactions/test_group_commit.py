@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -13,6 +14,8 @@ from zkv.client.namespaces import stored_key
 from zkv.client.transactions.function import BoundFunction
 from zkv.client.transactions.group_commit import groups
 from zkv.client.transactions.group_commit.committer import GroupCommitter
+from zkv.client.transactions.step_sender import StepSender
+from zkv.core import operations
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
 
@@ -289,3 +292,20 @@ async def test_rule_68_commit_ends_when_the_last_client_is_closed(part, monkeypa
     assert all(task.exception().outcome_unknown for task in tasks)
     await asyncio.sleep(0.01)
     assert not kv._cleanups._running
+
+
+@on_host(Idle, replace(SETTINGS, replicas=2, joint_shards="auto"), _namespace="recipes", timeout_s=3.0)
+async def test_group_prepares_all_joint_shards_with_one_request(part, monkeypatch):
+    calls = [transact(part.kv, count, f"own{number}") for number in range(10)]
+    tasks = await line_up(part.kv, calls)
+    sent, send = [], StepSender._send
+
+    def record(self, op, shards, *rest):
+        sent.append((op, len(shards)))
+        return send(self, op, shards, *rest)
+
+    monkeypatch.setattr(StepSender, "_send", record)
+    assert await asyncio.gather(*tasks) == list(range(1, 11))
+    (first, shards), (second, _), *_ = sent
+    assert (first, second) == (operations.PREPARE, operations.COMMIT)
+    assert shards > 2

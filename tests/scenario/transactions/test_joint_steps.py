@@ -1,6 +1,5 @@
 """Under a joint map, one step uses the keys of several shards, and takes effect whole or not at all (SAFETY 76)."""
 
-import asyncio
 from dataclasses import replace
 
 import pytest
@@ -19,16 +18,11 @@ from tests.scenario.transaction_calls import (
     values,
     write_both,
 )
-from tests.scenario.transactions.support import Idle
-from tests.scenario.transactions.test_group_commit import count, line_up, transact
-from tests.support.hosts import on_host
 from zkv.client.transactions.portions import WAVE_KEYS
-from zkv.client.transactions.step_sender import StepSender
 from zkv.core import operations
 from zkv.core.keys import internal_key
 from zkv.core.operations import ATOMIC, COMMIT, GET, LOCK, PREPARE
 from zkv.core.protocol.steps import TransactionStep
-from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import JOINT, PARTING, SPREAD
 
 
@@ -255,20 +249,3 @@ def test_rule_76_one_reply_is_validated_if_the_shards_have_parted_meanwhile():
     runner.before = lambda op: len(runner.sent) == 1 and bench.part()
     assert runner.transact(lambda tx: tx.mget([S, T])) == OLD
     assert runner.sent == [GET, operations.EXISTS]
-
-
-@on_host(Idle, ClusterSettings(nodes=2, replicas=2, shards=8, joint_shards="auto"), _namespace="recipes", timeout_s=3.0)
-async def test_commit_group_prepares_all_shards_with_one_request(part, monkeypatch):
-    calls = [transact(part.kv, count, f"own{number}") for number in range(10)]
-    tasks = await line_up(part.kv, calls)
-    sent, send = [], StepSender._send
-
-    def record(self, op, shards, *rest):
-        sent.append((op, len(shards)))
-        return send(self, op, shards, *rest)
-
-    monkeypatch.setattr(StepSender, "_send", record)
-    assert await asyncio.gather(*tasks) == list(range(1, 11))
-    (first, shards), (second, _), *_ = sent
-    assert (first, second) == (PREPARE, COMMIT)
-    assert shards > 2
