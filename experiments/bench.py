@@ -77,7 +77,7 @@ EXPERIMENTS: Final[dict[str, list[Script]]] = {
         Script("failures/failover.py --part timeline", 55, 150),
     ],
     "joint": [Script("speed/joint.py", 240, 600)],
-    "growing": [Script("elasticity/growing.py", 360, 1500)],
+    "growing": [Script("elasticity/growing.py --no-kill", 580, 1500)],
     "busy_machine": [Script("failures/busy_machine.py", 400, 900)],
     "memory": [
         Script("memory/memory.py --part bytes --keys 500000", 35, 120),

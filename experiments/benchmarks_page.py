@@ -730,7 +730,7 @@ def headline() -> str:
     """Return the README's headline figures. Each part links to the section that has its figures."""
     per_s = peer_rates(is_slow=False)
     caption = (
-        "In this [comparison](docs/benchmarks.md#beside-etcd-and-redis), zkv's default cluster, etcd and Redis each "
+        "In this [comparison](docs/benchmarks.md#beside-etcd-and-redis), zkv with one shard, etcd and Redis each "
         "keep three copies on one small machine, and sync every write to disk. Only zkv encrypts. The figures are "
         "calls per second from Python."
     )

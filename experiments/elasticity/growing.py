@@ -145,7 +145,7 @@ async def measure(cluster: LocalCluster, keys: int, changes: dict[str, Callable[
 @experiment(__doc__)
 @click.option("--keys", type=click.IntRange(min=1), default=1_000_000, show_default=True, help="Number of keys.")
 @click.option("--kill/--no-kill", default=True, help="Go there and back a second time, with a kill on each way.")
-@announced(360)
+@announced(1200)
 def main(keys: int, kill: bool) -> None:
     with (
         TemporaryDirectory(prefix="zkv-growing-") as data_dir,
