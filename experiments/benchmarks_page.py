@@ -283,8 +283,14 @@ def joint() -> str:
     rows = [
         (line["case"], number(line["joint_ms"]), f"{line['one_shard_ms'] / line['joint_ms']:.2f}")
         for line in lines_of("joint")
+        if line["case"] != "failover"  # the section on failover has its duration
     ]
-    return table(["case", "joint, ms", "speed relative to one shard"], rows)
+    (failover,) = lines_of("joint", case="failover")
+    factor = failover["joint_ms"] / failover["one_shard_ms"]
+    return (
+        table(["case", "joint, ms", "speed relative to one shard"], rows)
+        + f"\n\nA [failover](#failover) after a crash pauses the calls {factor:.1f} times as long as with one shard."
+    )
 
 
 def growing() -> str:
