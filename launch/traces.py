@@ -25,7 +25,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 MODULES = {"zkv": "zkv.cli.main", "zkv-client": "zkv.cli.client"}
 LAUNCH = "launch/launch.py"
-TIMEOUT_S = 300.0
+TIMEOUT_S = 900.0
+"""Ends a command that hangs. Beside 24 spinners, a start that moves all shards gets a twenty-fifth of the machine."""
 KEPT_SETTINGS = ("ZKV_DEAD_MS",)
 """On a busy machine, a higher value prevents failovers that a trace does not expect."""
 
