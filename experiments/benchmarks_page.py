@@ -294,9 +294,9 @@ def joint() -> str:
 
 
 def growing() -> str:
-    columns = ("seconds", "calls", "failed", "p99_ms", "longest_ms")
+    columns = ("seconds", "calls", "failed", "longest_ms")
     rows = [(line["change"], *(f"{round(line[name]):,}" for name in columns)) for line in lines_of("growing")]
-    return table(["change", "duration, s", "calls", "failed", "99th percentile, ms", "longest call, ms"], rows)
+    return table(["change", "duration, s", "calls", "failed", "longest call, ms"], rows)
 
 
 def call_row(call: str) -> list[str]:
