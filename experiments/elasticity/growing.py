@@ -72,7 +72,7 @@ class Callers:
             self._errors[f"{key} has a wrong value"] += 1
 
     def take(self) -> dict[str, Any]:
-        """Return the figures of the calls so far, and begin anew."""
+        """Return the statistics of the recorded calls, and reset them."""
         durations_s = sorted(self._durations_s)
         for error, times in self._errors.most_common(3):
             click.echo(f"  {times} times {error}")
